@@ -196,6 +196,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "lb-userspace/engine/src/",
         &[
+            "sessions",
             "server",
             "event",
             "record",

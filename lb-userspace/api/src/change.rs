@@ -63,6 +63,9 @@ pub struct PauseRequest {
     /// latest after half of the pause.
     #[serde(default)]
     pub drain: bool,
+    /// An earlier end of the drain, counted from this request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_ms: Option<u64>,
     /// True to change only this balancer, and not those in `[peers]`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub local: bool,

@@ -14,8 +14,8 @@ pub use peers::lasting;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    NOT_CHECKED, PoolStatus, ServerState, ServerStatus, ServiceState, ServiceStatus, Status,
-    TableStats, VerdictStats,
+    MovingStatus, NOT_CHECKED, PoolStatus, ServerState, ServerStatus, ServiceState, ServiceStatus,
+    Status, TableStats, VerdictStats, count,
 };
 
 /// A warning is shown if at least this percentage of the connection table is used.
@@ -125,6 +125,7 @@ impl Status {
             ));
         }
         concerns.extend(self.overrides_in_force());
+        concerns.extend(self.moving.iter().map(remaining_sessions));
         concerns.extend(self.services.iter().filter_map(uneven_load));
         concerns.sort_by_key(|concern| concern.urgency);
         concerns
@@ -228,6 +229,19 @@ fn silent_targets(service: &ServiceStatus) -> Option<Concern> {
         mend: "The server's firewall must admit the source address of these connections: with [peers], the VIP. \
                A full listen queue has the same effect.".to_owned(),
     })
+}
+
+fn remaining_sessions(target: &MovingStatus) -> Concern {
+    let (pool, server) = (&target.pool, &target.server);
+    let service = target.service.without_address();
+    important_concern(
+        format!(
+            "{pool}/{server} no longer suits {service}, but keeps {}: {}.",
+            count(target.connections, "connection"),
+            target.sessions.describe(target.connections)
+        ),
+        format!("lb only moves idle ones; `lb pause {service} --drain -- true` moves all."),
+    )
 }
 
 fn uneven_load(service: &ServiceStatus) -> Option<Concern> {

@@ -17,6 +17,7 @@ mod peer;
 mod rate;
 mod ready;
 mod rebalance;
+mod sessions;
 mod text;
 mod trace;
 
@@ -46,6 +47,7 @@ pub use rate::rate;
 pub use ready::{Fitness, Grade, Standing, is_answer};
 pub use rebalance::{RebalanceRequest, RebalanceResponse, RebalancedServer};
 use serde::{Deserialize, Serialize};
+pub use sessions::{BusySessions, MovingStatus, OpenWork, SessionQuery};
 pub use text::{count, printable};
 pub use trace::{Trace, TraceClient, TraceOutcome, TraceQuery, TraceServer, TraceShare, TraceStep};
 
@@ -82,6 +84,9 @@ pub struct Status {
     /// Targets that get no new connections, with connections that are reset at a deadline.
     #[serde(default)]
     pub draining: Vec<DrainingStatus>,
+    /// Targets that get no new connections, with connections that stay until they are idle.
+    #[serde(default)]
+    pub moving: Vec<MovingStatus>,
     /// Changes by operators at run time, ordered by pool and server.
     #[serde(default)]
     pub overrides: Vec<OverrideStatus>,
@@ -205,6 +210,9 @@ pub struct DrainingStatus {
     pub connections: u64,
     /// Time until the remaining connections are reset.
     pub reset_in_ms: u64,
+    /// What they are doing. `None`: the agent is of an earlier release.
+    #[serde(default)]
+    pub sessions: Option<BusySessions>,
 }
 
 /// A service and its targets.

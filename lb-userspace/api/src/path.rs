@@ -13,6 +13,8 @@ pub const FLOWS: &str = "/v1/flows";
 pub const EVENTS: &str = "/v1/events";
 /// [`Trace`](super::Trace); the query is a [`TraceQuery`](super::TraceQuery).
 pub const TRACE: &str = "/v1/trace";
+/// [`OpenWork`](super::OpenWork); the query is a [`SessionQuery`](super::SessionQuery).
+pub const SESSIONS: &str = "/v1/sessions";
 /// [`ReloadResponse`](super::ReloadResponse).
 pub const RELOAD: &str = "/v1/reload";
 /// [`ChangeResponse`](super::ChangeResponse); the body is a
@@ -33,7 +35,7 @@ pub const FORGET: &str = "/v1/forget";
 /// [`RebalanceRequest`](super::RebalanceRequest).
 pub const REBALANCE: &str = "/v1/rebalance";
 /// Paths for GET, which change nothing.
-pub const GET_PATHS: [&str; 5] = [STATUS, STATS, FLOWS, EVENTS, TRACE];
+pub const GET_PATHS: [&str; 6] = [STATUS, STATS, FLOWS, EVENTS, TRACE, SESSIONS];
 /// Paths for POST.
 pub const POST_PATHS: [&str; 8] = [
     RELOAD, OVERRIDES, ACCEPT, PAUSE, RESUME, RESET, FORGET, REBALANCE,
@@ -45,7 +47,7 @@ pub const POST_PATHS: [&str; 8] = [
 pub fn response_timeout(path: &str) -> Duration {
     let path = path.split('?').next().unwrap_or_default();
     Duration::from_secs(match path {
-        RELOAD | TRACE | FLOWS | RESET | REBALANCE => 30,
+        RELOAD | TRACE | FLOWS | RESET | REBALANCE | SESSIONS => 30,
         _ => 4,
     })
 }

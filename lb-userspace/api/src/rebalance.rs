@@ -3,7 +3,7 @@
 use lb_config::{ServerName, ServiceName};
 use serde::{Deserialize, Serialize};
 
-/// Body of `POST /v1/rebalance`: closes quiet connections of the servers that have too many.
+/// Body of `POST /v1/rebalance`: closes idle connections of the servers that have too many.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RebalanceRequest {
@@ -19,6 +19,9 @@ pub struct RebalanceRequest {
 pub struct RebalanceResponse {
     /// The servers that have connections or get new ones.
     pub servers: Vec<RebalancedServer>,
+    /// Why a server has not said which sessions are idle.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
 }
 
 /// What `POST /v1/rebalance` does with the connections of a server.
@@ -32,6 +35,6 @@ pub struct RebalancedServer {
     pub share: u64,
     /// Connections to close. Some of their clients may return to this server.
     pub to_close: u64,
-    /// Connections that were closed. The others were not quiet, and stay open.
+    /// Connections that were closed. The others were not idle, and stay open.
     pub closed: u64,
 }

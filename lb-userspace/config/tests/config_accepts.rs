@@ -618,7 +618,7 @@ fn a_service_can_have_a_loopback_address_unless_no_program_can_use_it() {
 
 #[test]
 fn readers_move_by_default_with_a_system_or_with_max_lag() {
-    use ConnectionAction::{Keep, Move, Reset};
+    use ConnectionAction::{Keep, Move, MoveIdle, Reset};
     let on_change = |pool: &str, service: &str| {
         let text = format!(
             "[pool.db]\nserver = ['10.0.0.11:5432']\n{pool}\n\
@@ -631,7 +631,10 @@ fn readers_move_by_default_with_a_system_or_with_max_lag() {
     };
     let with_max_lag = roles(", lag = '/lag', max_lag = 5");
     for (pool, expected) in [
-        ("system = 'patroni'", [Reset, Keep, Move, Move, Keep]),
+        (
+            "system = 'patroni'",
+            [Reset, Keep, MoveIdle, MoveIdle, Keep],
+        ),
         (&with_max_lag, [Reset, Keep, Move, Move, Move]),
         (&roles(""), [Reset, Keep, Keep, Keep, Keep]),
     ] {

@@ -66,20 +66,51 @@ fn the_manual_lists_each_system() {
 }
 
 #[test]
-fn only_a_pool_with_a_system_closes_quiet_connections_by_default() {
-    let quiet_time = |config: Config| config.services["write"].quiet_time;
-    let without_system = |keys| {
-        let text = text("server = [\"10.0.0.1:80\"]", keys).replace("leader", "any");
-        quiet_time(Config::parse(&text).unwrap())
+fn only_a_pool_with_a_system_or_sessions_closes_connections_by_default() {
+    use lb_config::QuietTime::{After, Auto, Off};
+    let without_system = |pool: &str, keys| {
+        let text =
+            text(&format!("server = [\"10.0.0.1:80\"]\n{pool}"), keys).replace("leader", "any");
+        Config::parse(&text).unwrap()
     };
-    let default = Some(Duration::from_millis(50));
-    assert_eq!(quiet_time(parse("patroni", "", "")), default);
-    assert_eq!(
-        quiet_time(parse("patroni", "", "quiet_time = \"0s\"")),
-        None
-    );
-    assert_eq!(without_system(""), None);
-    assert_eq!(without_system("quiet_time = \"50ms\""), default);
+    for (config, expected) in [
+        (parse("patroni", "", ""), Auto),
+        (parse("patroni", "", "quiet_time = \"0s\""), Off),
+        (without_system("", ""), Off),
+        (without_system("sessions.type = \"redis\"", ""), Auto),
+        (without_system("", "quiet_time = \"auto\""), Auto),
+        (
+            without_system("", "quiet_time = \"1s\""),
+            After(Duration::from_secs(1)),
+        ),
+    ] {
+        assert_eq!(config.services["write"].quiet_time, expected);
+    }
+}
+
+#[test]
+fn readers_are_only_reset_for_a_limit_in_the_file() {
+    use lb_config::ConnectionAction::{Move, MoveIdle};
+    for (keys, expected) in [("", MoveIdle), ("role.max_lag = 16777216", Move)] {
+        let pool = format!("system = \"postgresql\"\nserver = [\"10.0.0.1\"]\n{keys}");
+        let config = Config::parse(&text(&pool, "").replace("leader", "replicas")).unwrap();
+        assert_eq!(config.services["write"].on_change, expected);
+    }
+}
+
+#[test]
+fn the_question_for_the_sessions_has_the_login_of_the_checks_or_its_own() {
+    let user = |system, keys| {
+        let config = parse(system, keys, "");
+        let question = config.pools.values().next().unwrap().session_question();
+        question.map(|check| check.login.and_then(|login| login.user))
+    };
+    let both = "login.user = \"a\"\nsessions.login.user = \"b\"";
+    assert_eq!(user("redis", ""), Ok(None));
+    assert_eq!(user("galera", "login.user = \"a\""), Ok(Some("a".into())));
+    assert_eq!(user("patroni", both), Ok(Some("b".into())));
+    assert!(user("patroni", "").unwrap_err().contains("sessions.login"));
+    assert!(user("etcd", "").is_err() && user("redis", "sessions = false").is_err());
 }
 
 #[test]

@@ -13,6 +13,7 @@ use lb_common::tables::target::TargetId;
 use lb_config::{Host, PoolName, ResolvedAddresses, ServerName, ServiceName};
 
 use crate::queue::Wait;
+use crate::sessions::CloseRule;
 use crate::tables::installed::Op;
 
 /// An action for the `shell`.
@@ -20,9 +21,9 @@ use crate::tables::installed::Op;
 pub enum Action {
     /// Apply these steps to the BPF maps, in this order.
     Apply(Vec<Op>),
-    /// Close each connection of these targets as soon as it has been [quiet](crate::quiet) for this
-    /// time. Replaces the previous targets.
-    CloseWhenQuiet(BTreeMap<TargetId, Duration>),
+    /// Close each connection of these targets as soon as its rule permits. Replaces the previous
+    /// targets.
+    CloseSessions(BTreeMap<TargetId, CloseRule>),
     /// Check a server now. The next check follows one interval later.
     CheckNow {
         /// Pool of the server.

@@ -5,6 +5,7 @@
 //! the installed tables into the desired ones. The `shell` must apply each plan completely, because
 //! the agent assumes that it was applied.
 
+mod close_rules;
 pub(crate) mod drain_policy;
 mod draining;
 mod explain;
@@ -17,7 +18,6 @@ mod lookups;
 mod member_lists;
 pub mod outlook;
 mod pauses;
-mod quiet_drains;
 pub mod rebalance_plan;
 mod reload;
 pub mod replication;
@@ -35,7 +35,7 @@ use lb_api::ServiceState;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_config::{
-    Clock, Config, Mode, PoolName, Route, ServerName, Service, ServiceName, slot_count,
+    Clock, Config, Mode, PoolName, QuietTime, Route, ServerName, Service, ServiceName, slot_count,
 };
 
 use crate::action::{Action, NicVips, Notice};
@@ -69,11 +69,12 @@ pub(crate) type Listeners = BTreeMap<SocketAddr, ServiceName>;
 
 /// What is known about a service in the tables. This is kept for removed services as long as they
 /// have targets.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ServiceRecord {
     pub(crate) listen: SocketAddr,
     pub(crate) drain_timeout: Duration,
-    pub(crate) quiet_time: Option<Duration>,
+    pub(crate) quiet_time: QuietTime,
+    pub(crate) pool: Option<PoolName>,
 }
 
 /// Decides what the balancer does.
@@ -127,7 +128,7 @@ pub struct Agent {
     silences: silence::Silences,
     /// The clusters of targets whose servers have left a pool without roles.
     former_clusters: BTreeMap<TargetId, String>,
-    quiet_drains: quiet_drains::QuietDrains,
+    close_rules: close_rules::CloseRules,
 }
 
 impl Agent {
@@ -187,7 +188,7 @@ impl Agent {
             first_servers: FirstServers::default(),
             silences: BTreeMap::new(),
             former_clusters: BTreeMap::new(),
-            quiet_drains: quiet_drains::QuietDrains::default(),
+            close_rules: close_rules::CloseRules::default(),
             config: Arc::new(config),
             installed: Arc::new(installed),
         };
@@ -385,6 +386,7 @@ impl Agent {
                             member.passed_tests.clone(),
                             member.failing_tests.len(),
                             member.sole_failure(),
+                            pool.is_deposed(member),
                         )
                     })
                     .collect::<Vec<_>>(),
@@ -494,7 +496,7 @@ impl Agent {
             pools.flat_map(|name| self.update_pool(name, |pool| pool.expire(now, &stalls)));
         let mut actions: Vec<Action> = actions.collect();
         self.end_pauses(now);
-        self.tables_outdated |= self.quiet_drains.is_postponed;
+        self.tables_outdated |= self.close_rules.is_postponed;
         self.request_member_lists(now, &mut actions);
         self.start_lookups(now, &mut actions);
         actions
@@ -560,7 +562,7 @@ impl Agent {
         }
         actions.extend(self.update_service_states(now));
         self.update_vips(&mut actions);
-        self.update_quiet_drains(now, &mut actions);
+        self.update_close_rules(now, &mut actions);
         actions
     }
 

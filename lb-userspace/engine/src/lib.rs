@@ -12,7 +12,7 @@
 //! - `pool`: all servers of a pool, and which of them a service may use
 //! - `tables`: the desired contents of the kernel's tables, and the steps to get there
 //! - `queue`: connections that wait for a server
-//! - `quiet`: when a connection is between two requests
+//! - `sessions`: which connections of a drain are closed before its deadline
 //! - `rebalance`: how many connections each server must lose for an even load
 //! - `retry`: connections of the proxy that a server has not accepted
 //! - `layers`: the file, the discovered servers and the commands, which make up the configuration
@@ -29,11 +29,11 @@ pub mod event;
 pub mod layers;
 mod pool;
 pub mod queue;
-pub mod quiet;
 pub mod rebalance;
 mod record;
 pub mod retry;
 pub mod server;
+pub mod sessions;
 pub mod tables;
 #[cfg(test)]
 mod tests;

@@ -224,6 +224,13 @@ impl Pool {
         candidates.collect()
     }
 
+    /// Returns true for a former leader that has been replaced, and has not followed its successor yet.
+    pub(crate) fn is_deposed(&self, member: &Member) -> bool {
+        let word = self.record.servers.get(&member.server.name);
+        let defeat = word.and_then(|word| word.defeat());
+        defeat.is_some_and(|defeat| defeat.is_replaced) && member.verdict.role() == Role::Unknown
+    }
+
     /// Returns three values for each server: the share that its agent check reports, its slow start
     /// percentage, and the connection limit that its agent check reports.
     pub fn weights_and_limits(&self) -> Vec<(Share, u32, Option<Option<u32>>)> {

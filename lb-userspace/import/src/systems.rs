@@ -61,6 +61,8 @@ pub(super) fn to_overrides(
     // These defaults do not change the traffic: all addresses have a port, a position only shows
     // the lag, and `queue_interval` only applies while connections wait.
     defaults.remove("port");
+    // `quiet_time` decides whether idle sessions are closed.
+    defaults.remove("sessions");
     // Without an identity, the terms of a restored cluster could not be told from old ones.
     if pool.contains_key("role") {
         defaults.remove("identity");
@@ -95,12 +97,14 @@ pub(super) fn to_overrides(
         let mut defaults = system.service.clone();
         // The importer sets `drain_timeout` to keep the connections that the other program keeps.
         if service.contains_key("drain_timeout") {
-            let quiet_time = humantime::format_duration(lb_config::Service::QUIET_TIME);
-            defaults.insert("quiet_time".to_owned(), quiet_time.to_string().into());
+            defaults.insert("quiet_time".to_owned(), lb_config::QuietTime::AUTO.into());
         }
         let route = service.get("route")?.as_str()?;
         if matches!(route, "replicas" | "replicas-first") {
-            defaults.insert("on_change".to_owned(), ConnectionAction::Move.word().into());
+            defaults.insert(
+                "on_change".to_owned(),
+                ConnectionAction::MoveIdle.word().into(),
+            );
         }
         defaults.extend(system.route.get(route).cloned().unwrap_or_default());
         (!defaults.contains_key("route")).then(|| override_defaults(service, &defaults, &[]))

@@ -1,15 +1,13 @@
 //! The thread that closes connections between two requests (docs/design/0056). It schedules the
 //! work of `flows::quiet` and `sockets::quiet`, and only runs while a target has an order.
 
-use std::collections::BTreeMap;
+mod order;
+
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use lb_common::tables::target::TargetId;
-use lb_engine::quiet::sample_interval;
+pub use order::{QuietOrder, QuietOrders};
 use tracing::warn;
 
 use crate::flows::QuietFlows;
@@ -25,51 +23,16 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const SEARCH_PAUSE_FACTOR: u32 = 20;
 const SAMPLE_PAUSE_FACTOR: u32 = 3;
 
-/// An order to close the quiet connections of a target. All data paths share it.
 #[derive(Debug)]
-pub struct QuietOrder {
-    /// How long a connection must be quiet.
-    pub quiet_time: Duration,
-    remaining: AtomicU64,
-}
-
-/// The orders of all targets.
-pub type QuietOrders = BTreeMap<TargetId, Arc<QuietOrder>>;
-
-impl QuietOrder {
-    /// Returns an order to close at most `count` connections.
-    #[must_use]
-    pub fn new(quiet_time: Duration, count: u64) -> Arc<Self> {
-        let remaining = AtomicU64::new(count);
-        Arc::new(Self {
-            quiet_time,
-            remaining,
-        })
-    }
-
-    /// Returns how many connections may still be closed.
-    pub fn remaining(&self) -> u64 {
-        self.remaining.load(Ordering::Relaxed)
-    }
-
-    /// Counts a connection as closed. If this returns false, the connection must stay open.
-    pub fn take_one(&self) -> bool {
-        let decrement = |count: u64| count.checked_sub(1);
-        (self
-            .remaining
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement))
-        .is_ok()
-    }
-
-    /// Ends the order at once. Returns how many connections were not closed.
-    pub fn cancel(&self) -> u64 {
-        self.remaining.swap(0, Ordering::Relaxed)
-    }
+enum Message {
+    Orders(QuietOrders),
+    /// An order has got the answer of its server.
+    Answer,
 }
 
 /// Controls the thread. The thread ends when this is dropped.
 #[derive(Debug)]
-pub struct QuietCloser(Worker<QuietOrders>);
+pub struct QuietCloser(Worker<Message>);
 
 impl QuietCloser {
     /// Starts the thread.
@@ -82,21 +45,28 @@ impl QuietCloser {
 
     /// Replaces all orders.
     pub fn set_orders(&self, orders: QuietOrders) {
-        self.0.send(orders);
+        self.0.send(Message::Orders(orders));
+    }
+
+    /// Takes a sample of all connections. Must be called after [`QuietOrder::set_answer`].
+    pub fn use_answer(&self) {
+        self.0.send(Message::Answer);
     }
 }
 
-fn run(mut flows: QuietFlows, mut sockets: QuietSockets, receiver: &Receiver<QuietOrders>) {
+fn run(mut flows: QuietFlows, mut sockets: QuietSockets, receiver: &Receiver<Message>) {
     let (mut orders, mut pause) = (QuietOrders::new(), Duration::MAX);
     let mut next_search = Instant::now();
     loop {
-        match receiver.recv_timeout(pause) {
-            Ok(first) => {
-                orders = receiver.try_iter().last().unwrap_or(first);
-                next_search = Instant::now();
-            }
-            Err(RecvTimeoutError::Timeout) => {}
+        let first = match receiver.recv_timeout(pause) {
+            Ok(message) => Some(message),
+            Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return,
+        };
+        for message in first.into_iter().chain(receiver.try_iter()) {
+            if let Message::Orders(new) = message {
+                (orders, next_search) = (new, Instant::now());
+            }
         }
         let started = Instant::now();
         if started >= next_search {
@@ -109,12 +79,16 @@ fn run(mut flows: QuietFlows, mut sockets: QuietSockets, receiver: &Receiver<Qui
         let started = Instant::now();
         flows.close_quiet(&orders);
         sockets.close_quiet(&orders);
-        pause = match orders.values().map(|order| order.quiet_time).min() {
-            None => Duration::MAX,
-            Some(_) if flows.is_empty() && sockets.is_empty() => {
-                next_search.saturating_duration_since(started)
+        let until_search = next_search.saturating_duration_since(started);
+        let samples = orders
+            .values()
+            .filter_map(|it| it.rule.next_sample(started));
+        pause = match samples.min() {
+            _ if orders.is_empty() => Duration::MAX,
+            Some(time) if !flows.is_empty() || !sockets.is_empty() => {
+                (time.min(until_search)).max(started.elapsed() * SAMPLE_PAUSE_FACTOR)
             }
-            Some(time) => sample_interval(time).max(started.elapsed() * SAMPLE_PAUSE_FACTOR),
+            _ => until_search,
         };
     }
 }

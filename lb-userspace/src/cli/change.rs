@@ -1,6 +1,6 @@
 //! `lb set`, `drain`, `add`, `remove` and `clear`: overrides of the configuration.
 
-use super::scope::{Scope, print_unconfirmed};
+use super::scope::{Progress, Scope, print_unconfirmed};
 use std::io::{self, Write};
 use std::thread;
 use std::time::Duration;
@@ -183,7 +183,8 @@ pub(super) fn drain(arguments: &Drain, out: &mut dyn Write) -> Result<(), Failur
     let Drain {
         scope, connection, ..
     } = arguments;
-    while arguments.wait && scope.is_draining(&connection.socket, is_its_target)? {
+    let mut progress = Progress::new();
+    while arguments.wait && scope.is_draining(&connection.socket, is_its_target, &mut progress)? {
         thread::sleep(POLL_INTERVAL);
     }
     Ok(())

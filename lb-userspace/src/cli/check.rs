@@ -38,6 +38,9 @@ pub(super) struct Arguments {
     /// and show what works with its kernel: forwarding, queue, local clients, firewall
     #[arg(long)]
     host: bool,
+    /// Do not ask the servers whether the login has its grants
+    #[arg(long)]
+    offline: bool,
     /// Print the configuration with all defaults
     #[arg(long, conflicts_with = "json")]
     print: bool,
@@ -55,7 +58,7 @@ struct CheckResult {
     counts: ReloadResponse,
     errors: Vec<Finding>,
     /// Missing or invalid files that the configuration names. With `--host`, they are errors, and
-    /// the warnings are about the firewall and about ports in use.
+    /// the warnings are about the firewall and about ports in use. Also missing grants.
     warnings: Vec<Finding>,
     /// With `--host`: what works on this host.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -222,6 +225,13 @@ fn check(
     } else {
         // The files may exist on another host.
         warnings.extend(files);
+    }
+    if !arguments.offline && config.pools.values().any(|pool| pool.sessions.is_some()) {
+        let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
+        let grants = runtime.block_on(super::grants::find_missing(&config));
+        warnings.extend(grants.iter().map(Finding::without_position));
+        // A lookup of a name may still be running.
+        runtime.shutdown_background();
     }
     let pools = config.pools.values();
     let servers = pools.map(|pool| pool.servers.len() + pool.host_servers.len());

@@ -125,6 +125,7 @@ fn pause_services(
             service: service.name.clone(),
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             drain: false,
+            drain_ms: None,
             local: false,
             // An older agent would reject the field, and all its pauses are local.
             handover: status.standing.is_some(),

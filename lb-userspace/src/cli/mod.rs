@@ -14,6 +14,7 @@ mod error;
 mod events;
 mod explain;
 mod flows;
+mod grants;
 mod handover;
 mod image;
 mod import;
@@ -113,8 +114,8 @@ enum Command {
     Resume(pause::Resume),
     /// Even out the connections of a service: close just enough of them between two requests
     ///
-    /// For clients that keep their connections, such as connection pools. A quiet connection can be
-    /// inside a transaction or a subscription. Connections that are not quiet within 20 s stay open.
+    /// For clients that keep their connections, such as connection pools. Only closes those that their
+    /// server calls idle within 20 s, or that are quiet for a quiet_time in the file.
     Rebalance(rebalance::Arguments),
     /// Add a server until `lb clear`
     Add(change::Add),

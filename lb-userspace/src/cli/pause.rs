@@ -1,6 +1,7 @@
 //! `lb pause` and `lb resume`.
 
 mod command;
+mod drain;
 mod switchover;
 
 use super::scope::{Scope, print_unconfirmed};
@@ -12,12 +13,13 @@ use std::time::Duration;
 use lb_api::{PauseRequest, PauseResponse, ResumeRequest, path};
 use lb_config::ServiceName;
 
-use super::change::{POLL_INTERVAL, parse_duration};
-use super::{Connection, Failure, client, completion};
+use super::change::parse_duration;
+use super::{Connection, Failure, completion};
 
 const WITH_COMMAND: &str = "\
 With a command, as in `lb pause write -- patronictl switchover --force`:
-  1. The service is paused. With --drain, lb waits until no connection is left.
+  1. The service is paused. With --drain, long work first finishes while the service still serves,
+     and lb waits until no connection is left.
   2. The command runs. lb renews the pause, which ends within --timeout if lb is killed.
   3. The service resumes when a new check has confirmed its leader (other routes: a server), at the
      latest after --timeout. It also resumes if the command fails or is interrupted.
@@ -34,11 +36,11 @@ pub(super) struct Pause {
     /// Time until the service resumes by itself, at most 24h
     #[arg(long, value_parser = parse_duration, value_name = "TIME", default_value = "30s")]
     timeout: Duration,
-    /// Drain open connections: reset them after drain_timeout, at the latest after half of the
-    /// pause
+    /// Drain open connections: close idle ones, and reset the others after drain_timeout or half of
+    /// --timeout
     #[arg(long)]
     drain: bool,
-    /// Return when no connection is left
+    /// Let long work finish before the pause, and return when no connection is left
     #[arg(long, requires = "drain")]
     wait: bool,
     /// How long to wait for another leader, if the command returns before a switchover begins
@@ -59,16 +61,17 @@ impl Pause {
             service: self.service.clone(),
             timeout_ms: u64::try_from(self.timeout.as_millis()).unwrap_or(u64::MAX),
             drain: self.drain,
+            drain_ms: None,
             local: self.scope.local,
             handover: false,
         }
     }
 
-    /// Returns true if one of the listeners still has connections that will be reset.
-    fn is_draining(&self, listeners: &[ServiceName]) -> Result<bool, Failure> {
-        self.scope.is_draining(&self.connection.socket, |target| {
-            listeners.contains(&target.service.without_address())
-        })
+    fn resume_request(&self) -> ResumeRequest {
+        ResumeRequest {
+            service: self.service.clone(),
+            local: self.scope.local,
+        }
     }
 }
 
@@ -102,16 +105,20 @@ pub(super) fn pause(arguments: &Pause, out: &mut dyn Write) -> Result<(), Failur
         }
         print_unconfirmed(&response.peers, out)
     };
-    let response = client::post(&connection.socket, path::PAUSE, &arguments.request());
-    let paused = match &response {
-        Ok(body) => client::parse::<PauseResponse>(body)?.services,
-        Err(_) => Vec::new(),
-    };
-    connection.print_response(response, out, print)?;
-    while *wait && arguments.is_draining(&paused)? {
-        thread::sleep(POLL_INTERVAL);
+    if !wait {
+        return connection.change(path::PAUSE, &arguments.request(), out, print);
     }
-    Ok(())
+    let sleep = |time| {
+        thread::sleep(time);
+        Ok(())
+    };
+    let mut drain = drain::Drain {
+        arguments,
+        sleep: &sleep,
+        report: &mut |response| connection.print_response(response, out, print),
+        paused: None,
+    };
+    drain.run()
 }
 
 pub(super) fn resume(arguments: &Resume, out: &mut dyn Write) -> Result<(), Failure> {

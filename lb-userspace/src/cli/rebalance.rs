@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use lb_api::{RebalanceRequest, RebalanceResponse, RebalancedServer, count, path};
+use lb_api::{RebalanceRequest, RebalanceResponse, RebalancedServer, count, path, printable};
 use lb_config::ServiceName;
 
 use super::{Connection, Failure, completion};
@@ -51,10 +51,9 @@ fn print(response: &RebalanceResponse, dry_run: bool, out: &mut dyn Write) -> io
         writeln!(out, "nothing to close")?;
     } else if left > 0 && !dry_run {
         let left = count(left, "connection");
-        writeln!(
-            out,
-            "{left} stayed open: never quiet, or forwarded by another balancer"
-        )?;
+        let why = response.problem.as_deref();
+        let why = why.unwrap_or("never known to be idle, or forwarded by another balancer");
+        writeln!(out, "{left} stayed open: {}", printable(why))?;
     }
     Ok(())
 }

@@ -3,8 +3,10 @@
 
 use std::io::{self, Write};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
-use lb_api::{Confirmation, DrainingTarget, Status, path};
+use lb_api::{BusySessions, Confirmation, DrainingTarget, Status, path};
+use lb_host::process::log;
 
 use super::{Failure, client};
 
@@ -23,15 +25,49 @@ impl Scope {
         self,
         socket: &Path,
         matches: impl Fn(&DrainingTarget) -> bool,
+        progress: &mut Progress,
     ) -> Result<bool, Failure> {
         let status: Status = client::fetch(socket, path::STATUS)?;
-        let mut own = status.draining.into_iter().map(DrainingTarget::from);
+        let mut own = status.draining;
+        own.retain(|target| matches(&target.clone().into()));
+        let (mut sessions, mut total) = (BusySessions::default(), 0);
+        for target in &own {
+            if let Some(busy) = target.sessions.clone() {
+                sessions.merge(busy);
+                total += target.connections;
+            }
+        }
+        progress.show(&sessions, total);
         let peers = status.peers.iter();
         let peers = peers.filter(|peer| peer.connected && !self.local);
         let mut reports = peers.filter_map(|peer| peer.report.as_ref());
         // A slow balancer may not have begun to drain.
-        Ok(own.any(|target| matches(&target))
+        Ok(!own.is_empty()
             || reports.any(|report| report.lacks_commands || report.draining.iter().any(&matches)))
+    }
+}
+
+/// Shows on standard error what a drain waits for, if that has changed.
+pub(super) struct Progress {
+    last: String,
+    shown_at: Instant,
+}
+
+impl Progress {
+    /// The shortest time between two lines, and before the first one.
+    const INTERVAL: Duration = Duration::from_secs(1);
+
+    pub(super) fn new() -> Self {
+        let (last, shown_at) = (String::new(), Instant::now());
+        Self { last, shown_at }
+    }
+
+    pub(super) fn show(&mut self, sessions: &BusySessions, total: u64) {
+        let text = sessions.describe(total);
+        if total > 0 && text != self.last && self.shown_at.elapsed() >= Self::INTERVAL {
+            log::print_line(&format!("waiting for open connections: {text}"));
+            (self.last, self.shown_at) = (text, Instant::now());
+        }
     }
 }
 

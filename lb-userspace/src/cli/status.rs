@@ -48,6 +48,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         services,
         pools,
         draining,
+        moving: _,
         overrides,
         log_trouble,
         reload_error: _,
@@ -183,6 +184,10 @@ fn print_draining(draining: &[DrainingStatus], out: &mut dyn Write) -> io::Resul
         .left("ADDRESS", |target| target.address.to_string())
         .right("OPEN", |target| target.connections.to_string())
         .right("RESET-IN", |target| duration(target.reset_in_ms))
+        .left("WAITS-FOR", |target| {
+            let sessions = target.sessions.as_ref();
+            sessions.map_or_else(String::new, |it| it.describe(target.connections))
+        })
         .print(out)
 }
 

@@ -124,9 +124,13 @@ pub fn answer(query: Query) {
         Query::Accept(accept, answer) => drop(answer.send(accept_response(accept))),
         Query::Pause(request, answer) => drop(answer.send(pause_response(request.service))),
         Query::Reset(request, answer) => drop(answer.send(Ok(reset_response(request.client)))),
+        Query::Sessions(_, answer) => drop(answer.send(Ok(lb_api::OpenWork::default()))),
         Query::Rebalance(_, answer) => {
             let servers = Vec::new();
-            drop(answer.send(Ok(lb_api::RebalanceResponse { servers })));
+            drop(answer.send(Ok(lb_api::RebalanceResponse {
+                servers,
+                problem: None,
+            })));
         }
         Query::Resume(request, answer) => drop(answer.send(pause_response(request.service))),
     }
@@ -247,6 +251,7 @@ pub fn status() -> Status {
             ],
         }],
         draining: vec![],
+        moving: vec![],
         overrides: vec![],
         log_trouble: None,
         reload_error: None,

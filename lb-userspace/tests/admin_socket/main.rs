@@ -407,7 +407,7 @@ fn an_unknown_path_lists_the_known_paths() {
     assert_eq!(status, "HTTP/1.1 404 Not Found");
     assert_eq!(
         body,
-        r#"{"error":"no such path: /v2/status; known: /v1/status, /v1/stats, /v1/flows, /v1/events, /v1/trace, /v1/reload, /v1/overrides, /v1/accept, /v1/pause, /v1/resume, /v1/reset, /v1/forget, /v1/rebalance"}"#
+        r#"{"error":"no such path: /v2/status; known: /v1/status, /v1/stats, /v1/flows, /v1/events, /v1/trace, /v1/sessions, /v1/reload, /v1/overrides, /v1/accept, /v1/pause, /v1/resume, /v1/reset, /v1/forget, /v1/rebalance"}"#
     );
 }
 
@@ -623,6 +623,7 @@ fn pause_waits_for_the_paused_services_only() {
             address: "10.0.0.12:8081".parse().unwrap(),
             connections: 1,
             reset_in_ms: 1000,
+            sessions: None,
         }
     }
     let agent = Agent::start(|query| match query {

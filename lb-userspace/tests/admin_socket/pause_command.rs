@@ -302,20 +302,32 @@ fn a_signal_ends_the_wait_for_a_leader() {
 }
 
 #[test]
+fn the_command_does_not_start_after_its_pause_has_expired() {
+    let agent = RecordingAgent::start();
+    agent.change(|status| status.draining.push(draining_target()));
+    let lb = agent.pause(&["--drain", "--timeout", "1s"], &["echo", "started"]);
+    let error = "lb: the pause has expired before its drain has ended; the command was not started";
+    lb.finish("kv-write: resumed\n", 1, error);
+}
+
+fn draining_target() -> DrainingStatus {
+    DrainingStatus {
+        id: 1,
+        service: "kv-write".into(),
+        server: "n1".into(),
+        pool: None,
+        address: "10.0.0.11:8081".parse().unwrap(),
+        connections: 1,
+        reset_in_ms: 500,
+        sessions: None,
+    }
+}
+
+#[test]
 fn the_command_starts_after_the_drain() {
     let start = || {
         let agent = RecordingAgent::start();
-        agent.change(|status| {
-            status.draining.push(DrainingStatus {
-                id: 1,
-                service: "kv-write".into(),
-                server: "n1".into(),
-                pool: None,
-                address: "10.0.0.11:8081".parse().unwrap(),
-                connections: 1,
-                reset_in_ms: 500,
-            });
-        });
+        agent.change(|status| status.draining.push(draining_target()));
         let lb = agent.pause(&["--drain"], &["echo", "started"]);
         agent.expect_more("status");
         (agent, lb)

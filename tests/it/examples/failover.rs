@@ -55,7 +55,7 @@ impl<D: Dialect> Example<D> {
         let lab = Lab::new(&Spec::for_test(NODES).without_peer_program()).unwrap();
         let toml = directory_of(D::EXAMPLE).join("lb.toml");
         let check = Command::new(binaries::find("lb").unwrap())
-            .args(["check", "-f"])
+            .args(["check", "--offline", "-f"])
             .arg(&toml)
             .output()
             .unwrap();

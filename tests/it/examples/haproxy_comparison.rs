@@ -152,7 +152,9 @@ impl Comparison {
 
 fn assert_valid_configuration(balancer: &Balancer) {
     let mut check = Command::new(binaries::find("lb").unwrap());
-    check.args(["check", "-f"]).arg(balancer.configuration());
+    check
+        .args(["check", "--offline", "-f"])
+        .arg(balancer.configuration());
     output_of(check).unwrap();
 }
 

@@ -34,6 +34,7 @@ mod redis_password;
 mod redis_without_sentinel;
 mod rest;
 pub mod servers;
+mod sessions;
 mod sql;
 mod sql_init;
 mod sql_logins;
@@ -61,7 +62,10 @@ fn the_program_accepts_every_key() {
         "/../lb-userspace/examples/every-key.toml"
     );
     let lb = binaries::find("lb").unwrap();
-    let check = Command::new(lb).args(["check", "-f"]).arg(file).output();
+    let check = Command::new(lb)
+        .args(["check", "--offline", "-f"])
+        .arg(file)
+        .output();
     let check = check.unwrap();
     assert!(check.status.success(), "{check:?}");
 }

@@ -181,6 +181,12 @@ impl Session {
         Ok(())
     }
 
+    /// Runs statements without rows, and waits for their end.
+    pub fn run(&mut self, statements: &str) -> Result<()> {
+        self.send(statements)?;
+        self.check()
+    }
+
     /// Starts a query that takes longer than the test. The client then sends nothing, so only a
     /// packet from the server or from the balancer can end the session.
     pub fn sleep(&mut self) -> Result<()> {
@@ -220,7 +226,8 @@ impl Session {
         );
     }
 
-    fn send(&mut self, statement: &str) -> Result<()> {
+    /// Sends a statement, and does not wait for its end.
+    pub fn send(&mut self, statement: &str) -> Result<()> {
         let input = self.client.stdin.as_mut().context("no input")?;
         Ok(writeln!(input, "{statement}")?)
     }

@@ -105,7 +105,11 @@ impl<D: Dialect> Example<D> {
         let file = self.lab.run_directory().join("detected.toml");
         fs::write(&file, toml.unwrap()).unwrap();
         let mut check = Command::new(binaries::find("lb").unwrap());
-        let check = check.args(["check", "-f"]).arg(file).output().unwrap();
+        let check = check
+            .args(["check", "--offline", "-f"])
+            .arg(file)
+            .output()
+            .unwrap();
         assert!(check.status.success(), "{check:?}");
     }
 

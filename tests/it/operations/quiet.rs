@@ -211,7 +211,7 @@ fn the_socket_of_a_local_client_is_closed_after_its_answer() {
 }
 
 fn a_rebalance_closes_just_enough_connections(path: DataPath) {
-    let algorithm = "algorithm = \"least-connections\"";
+    let algorithm = "algorithm = \"least-connections\"\nquiet_time = \"50ms\"";
     let mut site = Site::on(path).start_with(|lb| lb.read_service = algorithm.to_owned());
     site.lb_output(&["drain", &format!("{POOL}/n3")]);
     site.wait_for_readers(&[2]);

@@ -112,7 +112,7 @@ fn the_configurations_are_valid() {
     for file in ["node/lb.toml", "apiserver/lb.toml"] {
         let mut check = Command::new(&lb);
         check
-            .args(["check", "-f"])
+            .args(["check", "--offline", "-f"])
             .arg(Path::new(MANIFESTS).join(file));
         let output = check.output().unwrap();
         assert!(output.status.success(), "{output:?}");

@@ -129,7 +129,9 @@ pub fn check_files(config: &Config) -> Vec<(usize, String)> {
     let mut errors: Vec<FileError> = Vec::new();
     for pool in config.pools.values() {
         let check = &pool.check;
-        for tls in [&check.tls, &check.agent.tls].into_iter().flatten() {
+        let sessions = pool.sessions.iter();
+        let all_tls = sessions.clone().map(|sessions| &sessions.tls);
+        for tls in all_tls.chain([&check.tls, &check.agent.tls]).flatten() {
             let ca_file = tls.ca_file.as_ref();
             errors.extend(ca_file.and_then(|file| pem::read_certificates(file).err()));
             let client_certificate = pem::client_certificate(tls, &crypto_provider());
@@ -141,7 +143,8 @@ pub fn check_files(config: &Config) -> Vec<(usize, String)> {
         }
         let headers = check.headers.iter();
         errors.extend(headers.filter_map(|header| read_header(header).err()));
-        if let Some(login) = &check.login {
+        let logins = sessions.map(|sessions| &sessions.login);
+        for login in logins.chain([&check.login]).flatten() {
             errors.extend(login::read_password(login).err());
             errors.extend(login::authorization(login, None).err());
         }

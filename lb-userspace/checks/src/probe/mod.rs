@@ -12,6 +12,7 @@
 //! - `watch`: an endless HTTP response, in which the server reports changes of its role.
 //! - `sentinel`: the primary that Redis Sentinels report.
 //! - `discover`: the member list of a cluster.
+//! - `sessions`: which sessions of a server are idle, during a drain.
 //! - `recognition`: a check without secrets, before a discovered server gets the login.
 //!
 //! The engine gets the results as events, and decides what they mean.
@@ -44,6 +45,7 @@ mod role_report;
 pub mod schedule;
 mod scheduler;
 mod sentinel;
+pub mod sessions;
 mod stream;
 mod tcp;
 mod term;

@@ -32,7 +32,8 @@ impl Config {
         if let Some(peers) = peers.filter(|peers| peers.active == ActiveBalancers::One) {
             peers.balancers.sort();
         }
-        let file = config.to_toml_table();
+        let mut file = config.to_toml_table();
+        use_words_of_0_3(&mut file);
         let mut digests = BTreeMap::new();
         let mut add = |name: String, value: Option<Value>, secrets: &Secrets| {
             let mut table = Table::from_iter(value.map(|value| ("part".to_owned(), value)));
@@ -63,6 +64,28 @@ impl Config {
             add(format!("pool.{name}"), keys, &pool.check.variables);
         }
         digests
+    }
+}
+
+/// Writes the defaults as 0.3.0 did, so that an upgrade of one balancer causes no warning.
+fn use_words_of_0_3(file: &mut Table) {
+    let kinds = file
+        .iter_mut()
+        .filter(|(kind, _)| matches!(kind.as_str(), "pool" | "service"));
+    let parts = kinds
+        .filter_map(|(_, parts)| parts.as_table_mut())
+        .flat_map(Table::iter_mut);
+    for keys in parts.filter_map(|(_, part)| part.as_table_mut()) {
+        keys.retain(|key, value| {
+            key != "sessions" && (key, value.as_str()) != ("quiet_time", Some("0s"))
+        });
+        for (key, value) in keys.iter_mut() {
+            match (key.as_str(), value.as_str()) {
+                ("quiet_time", Some("auto")) => *value = "50ms".into(),
+                ("on_change", Some("move-idle")) => *value = "move".into(),
+                _ => {}
+            }
+        }
     }
 }
 

@@ -18,6 +18,7 @@ pub mod print;
 pub(crate) mod role;
 pub mod secrets;
 pub(crate) mod service;
+mod sessions;
 pub mod slot_count;
 pub(crate) mod system;
 pub(crate) mod web;
@@ -48,6 +49,7 @@ pub use policy::{
 pub use pool::{DnsAnswers, Drain, Origin, Pool, ProxyVersion, Server};
 pub use role::{Evidence, ReplicaTest, RoleCheck, RolePage, RoleRequest, RoleSource, Sentinel};
 pub use secrets::Secrets;
-pub use service::{Pause, Service};
+pub use service::{Pause, QuietTime, Service};
+pub use sessions::{SessionState, Sessions};
 pub use system::{InitHints, MemberSearch, System};
 pub use web::{Certificate, StatisticsPage, Web};

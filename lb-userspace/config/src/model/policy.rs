@@ -151,6 +151,8 @@ words! {
         /// They continue until another server could have taken them for a grace time, and are then
         /// drained.
         Move = "move",
+        /// The same, but only idle ones are closed, and none is reset.
+        MoveIdle = "move-idle",
     }
 }
 
@@ -199,16 +201,18 @@ pub struct Rate {
 impl ConnectionAction {
     /// Returns the default `on_change` for this route. Writes would fail on a former leader, so
     /// their connections are reset. Reads can continue, but the connection pool of a database client
-    /// would never leave the server by itself.
+    /// would never leave the server by itself. Only a limit that the operator has written justifies
+    /// a reset of readers.
     pub(crate) const fn default_on_change(
         route: Route,
         has_system: bool,
-        has_max_lag: bool,
+        (has_max_lag, has_own_max_lag): (bool, bool),
     ) -> Self {
         match route {
             Route::Leader => Self::Reset,
-            Route::Replicas | Route::ReplicasFirst if has_system || has_max_lag => Self::Move,
-            Route::Any if has_max_lag => Self::Move,
+            Route::Replicas | Route::ReplicasFirst | Route::Any if has_own_max_lag => Self::Move,
+            Route::Replicas | Route::ReplicasFirst if has_system => Self::MoveIdle,
+            Route::Any if has_max_lag => Self::MoveIdle,
             Route::Replicas | Route::ReplicasFirst | Route::Any | Route::LeaderFirst => Self::Keep,
         }
     }

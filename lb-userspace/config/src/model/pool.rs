@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{
     AdminState, Check, Discover, Host, HostServers, IdentityCheck, Kubernetes, RoleCheck,
-    ServerCheck, print,
+    ServerCheck, Sessions, print,
 };
 use crate::base::name::{PoolName, ServerName};
 use crate::words;
@@ -26,6 +26,8 @@ pub struct Pool {
     pub role: Option<RoleCheck>,
     /// How the servers report their identity.
     pub identity: Option<IdentityCheck>,
+    /// How the servers report which sessions are idle.
+    pub sessions: Option<Sessions>,
     /// The header of the PROXY protocol with which each connection to a server begins. `None`: no
     /// header.
     pub send_proxy: Option<ProxyVersion>,

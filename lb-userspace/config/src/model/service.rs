@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use super::{
     Access, Algorithm, ConnectionAction, LocalPath, Mode, OnIdle, QueueWhen, RejectAction,
@@ -77,8 +77,8 @@ pub struct Service {
     /// the client. All other connections are from ordinary clients.
     #[serde(skip_serializing_if = "<[IpNet]>::is_empty")]
     pub accept_proxy: Vec<IpNet>,
-    /// What happens to connections to a server that no longer has the role for the route. Default:
-    /// `reset` for `leader`, `move` for readers of a pool with `system` or `max_lag`, else `keep`.
+    /// What happens to connections to a server that no longer has the role for the route. See
+    /// `ConnectionAction::default_on_change`.
     pub on_change: ConnectionAction,
     /// What happens to connections to a server that is DOWN. Default `reset`.
     /// `None`: in a cluster, it depends on why the server is DOWN; otherwise, they are reset.
@@ -86,10 +86,8 @@ pub struct Service {
     /// How long connections to a draining server may continue before they are reset.
     #[serde(serialize_with = "print::duration")]
     pub drain_timeout: Duration,
-    /// A draining connection is closed if the server spoke last, this long ago. `None`: it stays
-    /// open until `drain_timeout`.
-    #[serde(serialize_with = "print::duration")]
-    pub quiet_time: Option<Duration>,
+    /// When a draining connection is closed before its deadline.
+    pub quiet_time: QuietTime,
     /// A connection expires if it has no packets for this time. Default 350 s, as in other network
     /// load balancers.
     #[serde(serialize_with = "print::duration")]
@@ -107,9 +105,6 @@ impl Service {
 
     /// Default of `drain_timeout`.
     pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-
-    /// Default of `quiet_time` for a pool with a `system`.
-    pub const QUIET_TIME: Duration = Duration::from_millis(50);
 
     /// Maximum of `queue_timeout`. Clients give up earlier: Linux after about two minutes.
     pub const QUEUE_TIMEOUT_MAX: Duration = Duration::from_mins(10);
@@ -152,6 +147,32 @@ impl Service {
     }
 }
 
+/// When a draining connection is closed before its deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuietTime {
+    /// Never.
+    Off,
+    /// If its server confirms that it is idle, and otherwise only in the last seconds.
+    Auto,
+    /// If the server spoke last, this long ago, and does not report that it is busy.
+    After(Duration),
+}
+
+impl QuietTime {
+    /// The word for [`Self::Auto`].
+    pub const AUTO: &str = "auto";
+}
+
+impl Serialize for QuietTime {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Off => print::duration(&Duration::ZERO, out),
+            Self::Auto => out.serialize_str(Self::AUTO),
+            Self::After(time) => print::duration(time, out),
+        }
+    }
+}
+
 /// Maximum number of `allow` and `deny` prefixes of all services together.
 pub(crate) const RULES_MAX: usize = 1024;
 
@@ -162,4 +183,12 @@ pub struct Pause {
     pub until: Instant,
     /// When connections that are still open are reset, or `None` if they may continue.
     pub reset_at: Option<Instant>,
+}
+
+impl Pause {
+    /// Returns how long connections may finish in a pause with this `timeout`. At least half of the
+    /// pause is left for the planned work.
+    pub fn drain_time(drain_timeout: Duration, timeout: Duration) -> Duration {
+        drain_timeout.min(timeout / 2)
+    }
 }

@@ -49,7 +49,7 @@ pub struct System {
 
 /// How `lb init` recognizes a system, and what it tells the operator. In the texts, `{user}` is the
 /// user of the checks, `{source}` the address that the servers see, and `{source_prefix}` this
-/// address as a network.
+/// address as a network. `{grant}` stands for that text.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct InitHints {
@@ -71,6 +71,8 @@ pub struct InitHints {
     pub uses_token: bool,
     /// How to prepare the servers for the login.
     pub setup: Option<String>,
+    /// What the user needs to see which sessions are idle.
+    pub grant: Option<String>,
     /// What else the operator must know.
     pub note: Option<String>,
     /// How to find members that `discover` cannot follow.

@@ -15,7 +15,7 @@ use crate::model::System;
 
 /// The tables of a pool in which single keys replace those of the system. Any other value replaces
 /// the system's value as a whole, so that two conditions are never mixed.
-const MERGED_TABLES: [&str; 5] = ["check", "role", "identity", "discover", "login"];
+const MERGED_TABLES: [&str; 6] = ["check", "role", "identity", "sessions", "discover", "login"];
 
 /// The systems that a configuration uses, by the value of `system`.
 #[derive(Debug, Default)]

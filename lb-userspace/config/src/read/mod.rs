@@ -16,4 +16,5 @@ mod pool;
 mod role;
 mod server;
 mod service;
+mod sessions;
 mod web;

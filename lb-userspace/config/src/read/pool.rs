@@ -3,9 +3,11 @@
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
+use toml::Spanned;
+
 use super::condition::read_extractor;
 use super::server::ServerEntry;
-use super::{check, discover, kubernetes, login, role, server};
+use super::{check, discover, kubernetes, login, role, server, sessions};
 use crate::base::name::PoolName;
 use crate::model::{Check, CheckKind, HostServers, IdentityCheck, Pool};
 use crate::parser::fields::Fields;
@@ -24,6 +26,8 @@ pub(super) struct ParsedPool {
     pub(super) pool: Pool,
     pub(super) role_key: RoleTable,
     pub(super) has_system: bool,
+    /// True if the file itself has `role.max_lag`, and not only the system.
+    pub(super) has_own_max_lag: bool,
     /// The position of each server's address in the file, in the order of `pool.servers`.
     pub(super) address_spans: Vec<Range<usize>>,
 }
@@ -56,7 +60,11 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
         RoleTable::Absent
     };
     // `parser::systems` has expanded this key.
-    let has_system = fields.value("system").is_some();
+    let system = fields.value("system").map(Spanned::span);
+    let max_lag = fields.peek("role");
+    let max_lag = max_lag.and_then(|role| role.get_ref().get("max_lag"));
+    // The keys of a system have the position of its name.
+    let has_own_max_lag = max_lag.is_some_and(|max_lag| Some(max_lag.span()) != system);
     let mut check = match fields.table("check", format!("check of pool \"{name}\"")) {
         Some(check) => check::read(check, role_key),
         None => Check::with_defaults(CheckKind::CONNECT),
@@ -67,6 +75,8 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     let role = role.and_then(|role| role::read(role, &check));
     let identity = fields.table("identity", format!("identity of pool \"{name}\""));
     let identity = identity.map(|identity| read_identity(identity));
+    let sessions = fields.table("sessions", format!("sessions of pool \"{name}\""));
+    let sessions = sessions.and_then(sessions::read);
     let send_proxy = fields.read("send_proxy", value::word);
     let slow_start = fields.read("slow_start", value::duration(SLOW_START_RANGE));
     let dns_interval = fields.read("dns_interval", value::duration(DNS_INTERVAL_RANGE));
@@ -100,6 +110,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
             check,
             role,
             identity,
+            sessions,
             send_proxy,
             slow_start,
             dns_interval: dns_interval.unwrap_or(Pool::DNS_INTERVAL),
@@ -110,7 +121,8 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
             host_servers,
         },
         role_key,
-        has_system,
+        has_system: system.is_some(),
+        has_own_max_lag,
         address_spans,
     }
 }

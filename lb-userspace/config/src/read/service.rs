@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use toml::Spanned;
+use toml::de::DeValue;
 
 use super::listen::ServerPort;
 use super::pool::ParsedPool;
@@ -16,8 +17,8 @@ use crate::base::name::{PoolName, ServiceName};
 use crate::model::config::MAX_CONNECTIONS_RANGE;
 use crate::model::service::RULES_MAX;
 use crate::model::{
-    Access, Algorithm, ConnectionAction, Mode, OnIdle, Rate, ReplicaTest, Route, Service,
-    SourceLimits,
+    Access, Algorithm, ConnectionAction, Mode, OnIdle, QuietTime, Rate, ReplicaTest, Route,
+    Service, SourceLimits,
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
@@ -95,7 +96,7 @@ pub(super) fn read(
     let on_change = fields.read("on_change", value::word);
     let on_down = fields.read("on_down", value::word);
     let drain_timeout = fields.read("drain_timeout", value::duration(DRAIN_TIMEOUT_RANGE));
-    let quiet_time = fields.read("quiet_time", value::duration(QUIET_TIME_RANGE));
+    let quiet_time = fields.read("quiet_time", parse_quiet_time);
     let idle_timeout = fields.read("idle_timeout", value::duration(IDLE_TIMEOUT_RANGE));
     let on_idle = fields.read("on_idle", value::word);
     fields.report_unknown_keys();
@@ -104,6 +105,8 @@ pub(super) fn read(
     let has_system = parsed_pool.is_some_and(|parsed| parsed.has_system);
     let role = parsed_pool.and_then(|parsed| parsed.pool.role.as_ref());
     let has_max_lag = role.is_some_and(|role| role.max_lag.is_some());
+    let has_own_max_lag = has_max_lag && parsed_pool.is_some_and(|parsed| parsed.has_own_max_lag);
+    let has_sessions = parsed_pool.is_some_and(|parsed| parsed.pool.sessions.is_some());
     let services = listen.iter().enumerate().filter_map(|(index, listen)| {
         let listen = *listen.get_ref();
         let route = *route.as_ref()?.get_ref();
@@ -143,13 +146,14 @@ pub(super) fn read(
             on_change: on_change.unwrap_or(ConnectionAction::default_on_change(
                 route,
                 has_system,
-                has_max_lag,
+                (has_max_lag, has_own_max_lag),
             )),
             on_down,
             drain_timeout: drain_timeout.unwrap_or(Service::DRAIN_TIMEOUT),
-            quiet_time: quiet_time
-                .or(has_system.then_some(Service::QUIET_TIME))
-                .filter(|time| !time.is_zero()),
+            quiet_time: quiet_time.unwrap_or(match has_system || has_sessions {
+                true => QuietTime::Auto,
+                false => QuietTime::Off,
+            }),
             idle_timeout: idle_timeout.unwrap_or(Service::IDLE_TIMEOUT),
             on_idle: on_idle.unwrap_or(OnIdle::Reset),
             pause: None,
@@ -180,6 +184,16 @@ fn any_address(fields: &Fields<'_>, pools: Option<&BTreeMap<PoolName, ParsedPool
         Some(server) if server.address.is_ipv6() => Ipv6Addr::UNSPECIFIED.into(),
         _ => Ipv4Addr::UNSPECIFIED.into(),
     }
+}
+
+fn parse_quiet_time(value: &DeValue<'_>) -> Result<QuietTime, String> {
+    if value.as_str() == Some(QuietTime::AUTO) {
+        return Ok(QuietTime::Auto);
+    }
+    Ok(match value::duration(QUIET_TIME_RANGE)(value)? {
+        Duration::ZERO => QuietTime::Off,
+        time => QuietTime::After(time),
+    })
 }
 
 fn read_algorithm(fields: &mut Fields<'_>) -> (Algorithm, Option<Duration>) {

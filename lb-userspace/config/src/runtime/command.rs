@@ -23,6 +23,9 @@ pub enum Command {
         timeout_ms: u64,
         /// True if open connections are drained.
         drain: bool,
+        /// The length of the drain, if it is shorter than usual.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        drain_ms: Option<u64>,
     },
     /// `lb resume`, for one listener of a service.
     Resume {
@@ -129,6 +132,7 @@ impl fmt::Display for Command {
                 listener,
                 timeout_ms,
                 drain,
+                ..
             } => {
                 let (timeout, drain) =
                     (duration(*timeout_ms), if *drain { " --drain" } else { "" });

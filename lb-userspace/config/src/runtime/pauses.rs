@@ -29,6 +29,9 @@ struct StoredPause {
     /// True if open connections are drained.
     #[serde(default)]
     drain: bool,
+    /// The length of the drain, if a part of the usual time has passed before the pause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    drain_ms: Option<u64>,
     /// For a pause of `lb handover`: the addresses of the service that this host had at its start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     handover: Option<Vec<IpAddr>>,
@@ -38,8 +41,8 @@ impl StoredPause {
     fn effective(&self, service: &Service, clock: Clock) -> Pause {
         let timeout = Duration::from_millis(self.timeout_ms);
         let remaining = timeout.saturating_sub(self.start.elapsed(clock));
-        // Draining takes at most half of the pause, so that the rest is left for the planned work.
-        let after_drain = timeout - service.drain_timeout.min(timeout / 2);
+        let drain = Pause::drain_time(service.drain_timeout, timeout);
+        let after_drain = timeout - drain.min(self.drain_ms.map_or(drain, Duration::from_millis));
         Pause {
             until: clock.now + remaining,
             reset_at: self
@@ -86,6 +89,7 @@ impl Pauses {
             start: StartTime::now(clock),
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             drain,
+            drain_ms: None,
             handover: None,
         };
         // Delete the pauses of services that were removed from the configuration file while they
@@ -128,12 +132,14 @@ impl Pauses {
                 ref listener,
                 timeout_ms,
                 drain,
+                drain_ms,
             } if age < Duration::from_millis(timeout_ms) => {
                 find_listeners(config, listener)?;
                 let pause = StoredPause {
                     start: StartTime::now(clock.before(age)),
                     timeout_ms,
                     drain,
+                    drain_ms,
                     handover: None,
                 };
                 self.0.insert(listener.clone(), pause);
@@ -144,6 +150,13 @@ impl Pauses {
             Command::Change(_) | Command::Accept { .. } => {}
         }
         Ok(())
+    }
+
+    /// Ends the drain of a paused listener this long after the start of its pause, at the latest.
+    pub fn limit_drain(&mut self, listener: &ServiceName, drain_ms: Option<u64>) {
+        if let Some(pause) = self.0.get_mut(listener) {
+            pause.drain_ms = drain_ms;
+        }
     }
 
     /// Marks the pause of a listener as a pause of `lb handover`. `addresses` are the addresses of
@@ -291,6 +304,23 @@ mod tests {
         };
         assert_eq!(reset_after("s", TIMEOUT / 2), TIMEOUT / 4);
         assert_eq!(reset_after("s.9", TIMEOUT), Duration::from_secs(10));
+    }
+
+    #[test]
+    fn a_shorter_drain_is_stored_and_a_pause_of_0_3_has_the_usual_one() {
+        let (config, clock) = (config(), Clock::for_test());
+        let (mut pauses, name) = (Pauses::default(), "s.9".into());
+        pauses.pause(&config, &name, TIMEOUT, true, clock).unwrap();
+        for (drain_ms, seconds) in [(None, 10), (Some(4000), 4), (Some(u64::MAX), 10)] {
+            pauses.limit_drain(&name, drain_ms);
+            let json = serde_json::to_string(&pauses).unwrap();
+            assert_eq!(json.contains("drain_ms"), drain_ms.is_some());
+            let pause = pause_of(&serde_json::from_str(&json).unwrap(), "s.9", clock).unwrap();
+            assert_eq!(
+                pause.reset_at,
+                Some(clock.now + Duration::from_secs(seconds))
+            );
+        }
     }
 
     #[test]

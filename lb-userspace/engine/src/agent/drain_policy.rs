@@ -26,6 +26,9 @@ const MOVE_DRAIN: Duration = Duration::from_secs(10);
 const UNFIT_TIME: Duration = Duration::from_secs(50);
 /// The same for a server that is cut off from its cluster. In an election, it only seems to be.
 const CUT_OFF_TIME: Duration = Duration::from_secs(3);
+/// The same for a server that does not answer. It may be working on one slow request, for which
+/// HAProxy waits this long with `inter 3s fall 3` and `timeout check 5s`.
+const HANG_TIME: Duration = Duration::from_secs(24);
 
 words! {
     /// Why the connections of a target are reset.
@@ -132,8 +135,13 @@ impl Agent {
             {
                 let is_cut_off = pool.evidence() == Some(Evidence::Election)
                     || member.verdict.reason == Reason::Minority;
-                let policy = policy_for_failure(member.failure, has_other_server, is_cut_off);
-                unless_pointless(policy)
+                let policy = policy_for_failure(service, member.failure, is_cut_off);
+                match (member.failure, has_other_server) {
+                    (Failure::Gone, _) => policy,
+                    (_, false) => DrainPolicy::Keep,
+                    (Failure::Hangs, true) if pool.is_deposed(member) => DrainPolicy::Reset,
+                    (_, true) => unless_pointless(policy),
+                }
             }
             Some((member, candidate)) => {
                 let (drain, leadership) = (member.server.drain, leader_status(pool));
@@ -142,11 +150,25 @@ impl Agent {
                 unless_pointless(by_state).and(unless_pointless(by_role))
             }
         };
+        let policy = match policy {
+            // Its data no longer follows the cluster, so even busy readers must leave.
+            DrainPolicy::Move { grace, drain: None }
+                if server.is_some_and(|(member, _)| pool.is_deposed(member)) =>
+            {
+                let drain = Some(MOVE_DRAIN);
+                DrainPolicy::Move { grace, drain }
+            }
+            policy => policy,
+        };
         let policy = match service.pause.and_then(|pause| pause.reset_at) {
             Some(reset_at) => policy.and(DrainPolicy::Drain(Deadline::at(reset_at))),
             None => policy,
         };
+        let is_hanging = server.is_some_and(|(member, _)| {
+            service.on_down.is_none() && member.sole_failure() == Some(Failure::Hangs)
+        });
         let cause = match server.map(|(_, candidate)| candidate.usability) {
+            _ if is_hanging => ResetCause::ServerDown,
             _ if matches!(policy, DrainPolicy::Drain(_) | DrainPolicy::Move { .. }) => {
                 ResetCause::Drained
             }
@@ -171,20 +193,19 @@ impl Agent {
     }
 }
 
-/// Returns the policy without `on_down`: a reset must give the client something better.
-fn policy_for_failure(failure: Failure, has_other_server: bool, is_cut_off: bool) -> DrainPolicy {
-    match (failure, has_other_server) {
-        (Failure::Gone, _) | (Failure::Hangs, true) => DrainPolicy::Reset,
-        (Failure::Hangs | Failure::Unfit, false) => DrainPolicy::Keep,
-        (Failure::Unfit, true) if is_cut_off => DrainPolicy::Move {
-            grace: CUT_OFF_TIME,
-            drain: Duration::ZERO,
+/// Returns the policy without `on_down`, if another server can take the clients.
+fn policy_for_failure(service: &Service, failure: Failure, is_cut_off: bool) -> DrainPolicy {
+    let (grace, drain) = match failure {
+        Failure::Gone => return DrainPolicy::Reset,
+        Failure::Hangs => (HANG_TIME, Some(Duration::ZERO)),
+        Failure::Unfit if is_cut_off => (CUT_OFF_TIME, Some(Duration::ZERO)),
+        // Its sessions work, so only a setting can ask for their reset.
+        Failure::Unfit => match service.on_change {
+            ConnectionAction::Keep | ConnectionAction::MoveIdle => (UNFIT_TIME, None),
+            _ => (UNFIT_TIME, Some(MOVE_DRAIN)),
         },
-        (Failure::Unfit, true) => DrainPolicy::Move {
-            grace: UNFIT_TIME,
-            drain: MOVE_DRAIN,
-        },
-    }
+    };
+    DrainPolicy::Move { grace, drain }
 }
 
 /// Returns true if `service` only uses the leader, and `server` is known not to lead.
@@ -285,7 +306,11 @@ fn action_policy(service: &Service, action: ConnectionAction) -> DrainPolicy {
         ConnectionAction::Keep => DrainPolicy::Keep,
         ConnectionAction::Move => DrainPolicy::Move {
             grace: MOVE_GRACE,
-            drain: MOVE_DRAIN.max(service.drain_timeout.saturating_sub(MOVE_GRACE)),
+            drain: Some(MOVE_DRAIN.max(service.drain_timeout.saturating_sub(MOVE_GRACE))),
+        },
+        ConnectionAction::MoveIdle => DrainPolicy::Move {
+            grace: MOVE_GRACE,
+            drain: None,
         },
     }
 }

@@ -23,8 +23,8 @@ pub enum DrainPolicy {
     Move {
         /// Time until the drain starts.
         grace: Duration,
-        /// Length of the drain.
-        drain: Duration,
+        /// Length of the drain. `None`: it has no deadline, so only idle connections end.
+        drain: Option<Duration>,
     },
     /// They may finish until the deadline. Those that are still open then are reset.
     Drain(Deadline),
@@ -41,12 +41,20 @@ impl DrainPolicy {
             (Self::Drain(first), Self::Drain(second)) => Self::Drain(first.earliest(second)),
             (Self::Drain(deadline), Self::Move { grace, drain })
             | (Self::Move { grace, drain }, Self::Drain(deadline)) => {
-                Self::Drain(deadline.earliest(Deadline::after(grace + drain)))
+                let timeout = drain.map(|drain| grace + drain);
+                Self::Drain(deadline.earliest(Deadline { timeout, at: None }))
             }
-            (Self::Move { grace, drain }, Self::Move { grace: g, drain: d }) => Self::Move {
-                grace: grace.min(g),
-                drain: (grace + drain).min(g + d) - grace.min(g),
-            },
+            (Self::Move { grace, drain }, Self::Move { grace: g, drain: d }) => {
+                let ends = [drain.map(|drain| grace + drain), d.map(|d| g + d)];
+                Self::Move {
+                    grace: grace.min(g),
+                    drain: ends
+                        .into_iter()
+                        .flatten()
+                        .min()
+                        .map(|end| end - grace.min(g)),
+                }
+            }
         }
     }
 }
@@ -103,6 +111,8 @@ struct DrainState {
     timeout_start: Option<Instant>,
     /// When the remaining connections are reset.
     reset_at: Option<Instant>,
+    /// True during a drain without a deadline.
+    is_moving: bool,
     empty_sweeps: u8,
     connections: u64,
 }
@@ -164,7 +174,7 @@ impl Draining {
                 *state = serving_state(state.connections);
                 continue;
             }
-            state.in_slots = false;
+            (state.in_slots, state.is_moving) = (false, false);
             if !state.may_have_connections {
                 continue;
             }
@@ -172,9 +182,10 @@ impl Draining {
             let mut policy = policy(id);
             if let DrainPolicy::Move { grace, drain } = policy {
                 state.grace_start = Some(grace_start);
-                match grace_start + grace {
-                    end if now < end => grace_ends.push(end),
-                    _ => policy = DrainPolicy::Drain(Deadline::after(drain)),
+                match (grace_start + grace, drain) {
+                    (end, _) if now < end => grace_ends.push(end),
+                    (_, Some(drain)) => policy = DrainPolicy::Drain(Deadline::after(drain)),
+                    (_, None) => state.is_moving = true,
                 }
             }
             let is_due = match policy {
@@ -246,6 +257,15 @@ impl Draining {
     pub fn deadlines(&self) -> impl Iterator<Item = (TargetId, Instant)> {
         let states = self.states.iter();
         states.filter_map(|(&id, state)| Some((id, state.reset_at?)))
+    }
+
+    /// Returns the targets in a drain, each with its deadline. A drain without one ends with its last
+    /// connection.
+    pub fn ending(&self) -> impl Iterator<Item = (TargetId, Option<Instant>)> {
+        let states = self.states.iter().filter(|(_, state)| {
+            state.reset_at.is_some() || state.is_moving && state.empty_sweeps < EMPTY_SWEEPS
+        });
+        states.map(|(&id, state)| (id, state.reset_at))
     }
 
     /// Returns the connection count of a target.
@@ -342,8 +362,9 @@ mod tests {
         let at = |time| DrainPolicy::Drain(Deadline::at(start + seconds(time)));
         let moving = |grace, drain| DrainPolicy::Move {
             grace: seconds(grace),
-            drain: seconds(drain),
+            drain: Some(seconds(drain)),
         };
+        let (grace, drain) = (seconds(20), None);
         let earliest_first = [
             (DrainPolicy::Reset, Some(0)),
             (moving(3, 0), Some(3)),
@@ -353,6 +374,7 @@ mod tests {
             (at(40), Some(40)),
             (after(50), Some(50)),
             (moving(5, 55), Some(60)),
+            (DrainPolicy::Move { grace, drain }, None),
             (DrainPolicy::Keep, None),
         ];
         for (index, &(earlier, second)) in earliest_first.iter().enumerate() {

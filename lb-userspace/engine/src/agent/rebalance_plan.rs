@@ -1,22 +1,22 @@
 //! Decides which connections `lb rebalance` closes.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use lb_api::RebalancedServer;
 use lb_common::tables::target::TargetId;
-use lb_config::{Mode, Route, Service, ServiceName, find_listeners};
+use lb_config::{Mode, QuietTime, Route, Service, ServiceName, find_listeners};
 
 use crate::agent::Agent;
 use crate::rebalance::{Load, connections_to_close, shares, spreads_by_weight};
+use crate::sessions::CloseRule;
 
 /// What `lb rebalance` does with one target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RebalanceStep {
     /// The target.
     pub target: TargetId,
-    /// How long a connection must be quiet.
-    pub quiet_time: Duration,
+    /// When a connection is closed. `None`: never, because the server cannot be asked.
+    pub rule: Option<CloseRule>,
     /// The connections of the target.
     pub counts: RebalancedServer,
 }
@@ -44,7 +44,7 @@ impl Agent {
     }
 
     fn rebalance_listener(&self, service: &Service, open: &[u64]) -> Vec<RebalanceStep> {
-        let draining: BTreeSet<TargetId> = self.draining.deadlines().map(|(id, _)| id).collect();
+        let draining: BTreeSet<TargetId> = self.draining.ending().map(|(id, _)| id).collect();
         let targets = self.installed.targets.iter().filter_map(|(&id, target)| {
             let is_selected = target.listen == service.listen && !draining.contains(&id);
             let load = Load::of(id, target, open)
@@ -54,11 +54,16 @@ impl Agent {
         let (targets, loads): (Vec<_>, Vec<_>) = targets.unzip();
         let to_close = connections_to_close(&loads, service.algorithm);
         let counts = loads.iter().zip(shares(&loads)).zip(to_close);
+        // `"0s"` is about drains, and this command would do nothing with it.
+        let quiet_time = match service.quiet_time {
+            QuietTime::Off => QuietTime::Auto,
+            quiet_time => quiet_time,
+        };
         let steps = targets.into_iter().zip(counts);
         let steps = steps.map(
             |((target, server), ((load, share), to_close))| RebalanceStep {
                 target,
-                quiet_time: service.quiet_time.unwrap_or(Service::QUIET_TIME),
+                rule: CloseRule::new(quiet_time, self.question(target).ok(), None),
                 counts: RebalancedServer {
                     server: server.clone(),
                     open: load.open,

@@ -80,22 +80,23 @@ impl Agent {
         for (&listen, entry) in &self.installed.services {
             let name = self.listeners.get(&listen);
             let service = name.and_then(|name| self.config.services.get(name));
-            let old_timeout = self
-                .service_records
-                .get(&entry.id)
-                .map(|record| record.drain_timeout);
-            let drain_timeout = service.map(|service| service.drain_timeout);
-            let drain_timeout = drain_timeout
-                .or(old_timeout)
-                .unwrap_or(Service::DRAIN_TIMEOUT);
-            let quiet_time = match service {
-                Some(service) => service.quiet_time,
-                None => (self.service_records.get(&entry.id)).and_then(|record| record.quiet_time),
-            };
-            let record = ServiceRecord {
-                listen,
-                drain_timeout,
-                quiet_time,
+            let record = match (service, self.service_records.get(&entry.id)) {
+                (Some(service), _) => ServiceRecord {
+                    listen,
+                    drain_timeout: service.drain_timeout,
+                    quiet_time: service.quiet_time,
+                    pool: Some(service.pool.clone()),
+                },
+                (None, Some(old)) => ServiceRecord {
+                    listen,
+                    ..old.clone()
+                },
+                (None, None) => ServiceRecord {
+                    listen,
+                    drain_timeout: Service::DRAIN_TIMEOUT,
+                    quiet_time: lb_config::QuietTime::Off,
+                    pool: None,
+                },
             };
             self.service_records.insert(entry.id, record);
         }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use lb_api::{
-    CheckCause, CheckStatus, DrainingStatus, PoolStatus, Role, ServerState, ServerStatus,
-    ServiceState, ServiceStatus, Status, TargetStatus,
+    CheckCause, CheckStatus, DrainingStatus, MovingStatus, PoolStatus, Role, ServerState,
+    ServerStatus, ServiceState, ServiceStatus, Status, TargetStatus,
 };
 use lb_config::{Host, HostServers, PoolName, Service};
 
@@ -87,6 +87,7 @@ impl Agent {
                 })
                 .collect(),
             draining: self.draining(now),
+            moving: self.moving(),
             // The shell sets the other fields.
             ..Status::default()
         }
@@ -114,9 +115,27 @@ impl Agent {
                 address: target.server,
                 connections: self.draining.connections(id),
                 reset_in_ms: milliseconds(at.saturating_duration_since(now)),
+                sessions: Some(self.unasked_sessions(id)),
             })
         });
         draining.collect()
+    }
+
+    /// Returns the targets whose connections stay until they are idle.
+    fn moving(&self) -> Vec<MovingStatus> {
+        let ids = self.draining.ending().filter(|(_, at)| at.is_none());
+        let moving = ids.filter_map(|(id, _)| {
+            let (service, server) = self.target_names(id)?;
+            Some(MovingStatus {
+                id: id.0,
+                service: service.clone(),
+                pool: self.config.services.get(service)?.pool.clone(),
+                server: server.clone(),
+                connections: self.draining.connections(id),
+                sessions: self.unasked_sessions(id),
+            })
+        });
+        moving.collect()
     }
 
     fn service_status(&self, service: &Service, now: Instant) -> ServiceStatus {

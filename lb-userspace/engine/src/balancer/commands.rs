@@ -193,6 +193,7 @@ impl Balancer {
             service,
             timeout_ms,
             drain,
+            drain_ms,
             handover,
             local,
         } = request;
@@ -203,6 +204,7 @@ impl Balancer {
         let services = services.map_err(RequestError::Invalid)?;
         let mut commands = Vec::new();
         for listener in services.clone() {
+            layers.pauses.limit_drain(&listener, drain_ms);
             match handover {
                 true => layers
                     .pauses
@@ -211,6 +213,7 @@ impl Balancer {
                     listener,
                     timeout_ms,
                     drain,
+                    drain_ms,
                 }),
             }
         }

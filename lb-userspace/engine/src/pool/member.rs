@@ -258,11 +258,14 @@ impl Member {
             .is_some_and(|answer| answer.age == Age::Assumed)
     }
 
-    /// Returns true if its open connections may still work, even if it is DOWN.
-    pub(crate) fn may_serve(&self) -> bool {
-        let has_denied = self
-            .present_role()
-            .is_some_and(|report| report.role != Role::Leader);
+    /// Returns true if its open connections may still work, even if it is DOWN. With a lock, a daemon
+    /// answers for the server, and reports no role while it starts.
+    pub(crate) fn may_serve(&self, has_lock: bool) -> bool {
+        let has_denied = self.present_role().is_some_and(|report| match report.role {
+            Role::Leader => false,
+            Role::Replica => true,
+            Role::Unknown => !has_lock,
+        });
         !matches!(self.phase, Phase::Down { .. }) || self.failure != Failure::Gone && !has_denied
     }
 

@@ -216,7 +216,7 @@ impl Simulation {
                 Action::CheckNow { .. }
                 | Action::SetCheckInterval { .. }
                 | Action::SetVips(_)
-                | Action::CloseWhenQuiet(_)
+                | Action::CloseSessions(_)
                 | Action::ListMembers { .. }
                 | Action::ResolveHost { .. }
                 | Action::Notice(_) => None,

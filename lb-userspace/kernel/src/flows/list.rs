@@ -36,15 +36,22 @@ pub struct ConnectionFilter {
 }
 
 impl ConnectionFilter {
+    /// Selects all connections.
+    pub const ALL: Self = Self {
+        service: None,
+        targets: None,
+        source: None,
+        source_port: None,
+        order: FlowOrder::Client,
+        limit: usize::MAX,
+    };
+
     /// Selects all connections from one address and port. Port 0 selects all ports.
     pub fn for_client(client: SocketAddr) -> Self {
         Self {
-            service: None,
-            targets: None,
             source: Some(client.ip().into()),
             source_port: Some(client.port()).filter(|&port| port != 0),
-            order: FlowOrder::Client,
-            limit: usize::MAX,
+            ..Self::ALL
         }
     }
 

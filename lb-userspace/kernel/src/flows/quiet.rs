@@ -13,7 +13,7 @@ use lb_common::tables::pending_header::PendingHeader;
 use lb_common::tables::replication::{ReplicaMark, reported_progress};
 use lb_common::tables::target::{Generation, Target};
 use lb_common::wire::addr::{Ipv4, Ipv6};
-use lb_engine::quiet::{FlowSample, FlowWatch};
+use lb_engine::sessions::{FlowSample, FlowWatch};
 use lb_host::network::frame_socket::FrameSocket;
 
 use super::known_peers::KnownPeers;
@@ -21,8 +21,8 @@ use super::outbox::{Outbox, Sender};
 use super::probes::add_fins;
 use super::table::{FamilyFlows, FlowMaps, Generations};
 use crate::clock;
-use crate::quiet::QuietOrders;
-use crate::tables::Family;
+use crate::quiet::{QuietOrder, QuietOrders};
+use crate::tables::{Family, socket_address};
 
 /// How long connections are held. A run of the kernel program takes about a microsecond, so each run
 /// that has seen the old generation has stored its packet after this time.
@@ -86,6 +86,13 @@ struct Watch<A> {
 }
 
 impl<A: Family> Watch<A> {
+    /// Adds a sample. Returns true if `order` permits to close the connection.
+    fn update(&mut self, key: &FlowKey<A>, sample: FlowSample, order: &QuietOrder) -> bool {
+        let keys = [*key, self.flow.rewritten_key(key, &self.target)];
+        let addresses = keys.map(|key| socket_address(key.source, key.source_port));
+        order.permits(addresses, self.rule.update(sample))
+    }
+
     /// Returns the state of the connection, or `None` if this balancer cannot close it, or if its
     /// flows have another `generation`.
     fn sample(
@@ -165,7 +172,7 @@ impl<A: Family> Watches<A> {
             let Some((order, sample)) = order.zip(sample) else {
                 return false;
             };
-            if watch.rule.update(sample, order.quiet_time) {
+            if watch.update(key, sample, order) {
                 quiet.push((*key, order));
             }
             true
@@ -191,8 +198,7 @@ impl<A: Family> Watches<A> {
                     continue;
                 };
                 let sample = watch.sample(flows, key, Generation::HELD);
-                if sample.is_some_and(|sample| watch.rule.update(sample, order.quiet_time))
-                    && order.take_one()
+                if sample.is_some_and(|sample| watch.update(key, sample, order)) && order.take_one()
                 {
                     flows.mark_closed_quietly(keys);
                     // If this fails, the next sweep sends the FINs.

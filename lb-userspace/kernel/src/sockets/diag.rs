@@ -13,7 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use lb_common::tables::socket::SocketCookie;
-use lb_engine::quiet::SocketSample;
+use lb_engine::sessions::Silence;
 use lb_host::network::sock_diag::{
     AF_INET, AF_INET6, DiagSocket, IPPROTO_TCP, SOCK_DIAG_BY_FAMILY, SOCKET_ID_LENGTH,
     parse_addresses, u16_at, u32_at,
@@ -102,8 +102,9 @@ impl SocketHandle {
         }
     }
 
-    /// Returns the state of the connection, or `None` if it is no longer established.
-    pub(super) fn sample(&self) -> Option<SocketSample> {
+    /// Returns the socket's own address, and its silence if no bytes are queued. Returns `None` if the
+    /// connection is no longer established.
+    pub(super) fn sample(&self) -> Option<(SocketAddr, Option<Silence>)> {
         let (diag, mut sample) = (&self.diag, None);
         let (family, id) = (self.family, &self.id);
         (diag.send_request(SOCK_DIAG_BY_FAMILY, NLM_F_ACK, family, REQUEST_INFO, id)).ok()?;
@@ -359,17 +360,18 @@ fn parse_message(message: &[u8]) -> Option<ConnectedSocket> {
     })
 }
 
-fn parse_sample(message: &[u8]) -> Option<SocketSample> {
+fn parse_sample(message: &[u8]) -> Option<(SocketAddr, Option<Silence>)> {
     let sent_ms = parse_info(message, LAST_DATA_SENT_OFFSET)?;
     let received_ms = parse_info(message, LAST_DATA_RECEIVED_OFFSET)?;
     let has_received = parse_info(message, DATA_SEGMENTS_IN_OFFSET)? > 0;
     let is_established = parse_state(*message.get(1)?)? == ConnectionState::Established;
-    is_established.then_some(SocketSample {
+    let is_flushed = QUEUE_OFFSETS.map(|offset| u32_at(message, offset)) == [Some(0); 2];
+    let silence = is_flushed.then_some(Silence {
+        time: Duration::from_millis(received_ms.min(sent_ms).into()),
         // The kernel counts jiffies. If both times are equal, their order is not known.
-        server_spoke_last: has_received && received_ms < sent_ms,
-        has_queued_bytes: QUEUE_OFFSETS.map(|offset| u32_at(message, offset)) != [Some(0); 2],
-        server_silence: Duration::from_millis(received_ms.into()),
-    })
+        is_answered: has_received && received_ms < sent_ms,
+    });
+    is_established.then_some((parse_addresses(message)?[0], silence))
 }
 
 /// Returns the field at `offset` in the `struct tcp_info` of a message.

@@ -53,11 +53,13 @@ impl QuietSockets {
     pub(crate) fn close_quiet(&mut self, orders: &QuietOrders) {
         let ended = self.sockets.extract_if(.., |(target, socket)| {
             let order = orders.get(target).filter(|order| order.remaining() > 0);
-            order.zip(socket.sample()).is_some_and(|(order, sample)| {
-                sample.is_quiet(order.quiet_time)
-                    && order.take_one()
-                    && socket.destroy().unwrap_or(false)
-            })
+            order
+                .zip(socket.sample())
+                .is_some_and(|(order, (source, silence))| {
+                    order.permits([source; 2], silence)
+                        && order.take_one()
+                        && socket.destroy().unwrap_or(false)
+                })
         });
         let closed: Vec<SocketHandle> = ended.map(|(_, socket)| socket).collect();
         // A Multipath TCP socket would stay connected without its connection.

@@ -53,7 +53,7 @@ impl MainLoop {
     async fn execute_for_agent(&mut self, action: Action) -> Result<(), RunError> {
         match action {
             Action::Apply(plan) => self.paths.apply(&plan, self.engine.agent()).await?,
-            Action::CloseWhenQuiet(targets) => self.paths.close_when_quiet(&targets),
+            Action::CloseSessions(rules) => self.close_sessions(rules),
             Action::CheckNow { pool, server } => self.probes.check_now(&pool, &server),
             Action::SetCheckInterval {
                 pool,
@@ -106,6 +106,7 @@ impl MainLoop {
         // This is needed even if `[web]` has not changed, because the certificate file or the token
         // file may have new content.
         self.web_server.configure(&config.web);
+        self.renew_orders();
         reports::log_reload(reloaded, &self.history);
         last_valid::save(&self.files, &self.options, text);
     }

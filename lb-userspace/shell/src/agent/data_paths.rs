@@ -1,16 +1,14 @@
 //! The one place where the main loop meets its data paths: the kernel program, unless the hook is
 //! `none`, and the proxy. Both get each plan, and each uses its own part of it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
 
 use lb_api::{Concern, PeerStatus};
 use lb_common::tables::service::ServiceId;
-use lb_common::tables::target::TargetId;
 use lb_config::{Config, Hook, OnStop, Service, Vips};
 use lb_engine::balancer::StateFile;
 use lb_engine::{Agent, Event, KernelTables, NicVips, Notice, Op};
@@ -25,7 +23,7 @@ use lb_host::process::state_files::StateFiles;
 use lb_kernel::firewall::ListenerFilter;
 use lb_kernel::load::leftovers::Leftover;
 use lb_kernel::load::{Datapath, Needs};
-use lb_kernel::quiet::{QuietOrder, QuietOrders};
+use lb_kernel::quiet::{QuietCloser, QuietOrders};
 use lb_kernel::sockets::ProxyHook;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -67,10 +65,6 @@ pub(crate) struct DataPaths {
     files: StateFiles,
     queue: ConnectionQueue,
     queue_notices: mpsc::UnboundedReceiver<Notice>,
-    /// The orders for the draining targets.
-    drains: QuietOrders,
-    /// The orders of `lb rebalance`.
-    rebalances: QuietOrders,
     pub(super) connection_log: ConnectionLog,
     pub(super) reader: Arc<PathReader>,
     pub(super) tracer: Arc<Tracer>,
@@ -183,8 +177,6 @@ impl DataPaths {
             files,
             queue,
             queue_notices,
-            drains: QuietOrders::new(),
-            rebalances: QuietOrders::new(),
             connection_log: connection_log.map_err(io_error("start the connection log"))?,
             reader,
             tracer: Arc::new(tracer),
@@ -302,36 +294,18 @@ impl DataPaths {
         Ok(())
     }
 
-    /// Executes [`lb_engine::Action::CloseWhenQuiet`].
-    pub(super) fn close_when_quiet(&mut self, targets: &BTreeMap<TargetId, Duration>) {
-        // A thread may still work with the old orders.
-        for order in self.drains.values() {
-            order.cancel();
-        }
-        let order = |(&id, &quiet_time)| (id, QuietOrder::new(quiet_time, u64::MAX));
-        self.drains = targets.iter().map(order).collect();
-        self.send_quiet_orders();
-    }
-
-    /// Adds the orders of `lb rebalance`. Returns false, and adds none, if a target still has such
-    /// an order.
-    pub(super) fn start_rebalance(&mut self, orders: QuietOrders) -> bool {
-        self.rebalances.retain(|_, order| order.remaining() > 0);
-        if orders.keys().any(|id| self.rebalances.contains_key(id)) {
-            return false;
-        }
-        self.rebalances.extend(orders);
-        self.send_quiet_orders();
-        true
-    }
-
-    fn send_quiet_orders(&self) {
-        let mut orders = self.rebalances.clone();
-        orders.extend(self.drains.clone());
+    /// Replaces the orders to close connections.
+    pub(super) fn set_quiet_orders(&self, orders: QuietOrders) {
         self.proxy.set_quiet_orders(orders.clone());
         if let Some(kernel) = &self.kernel {
             kernel.quiet_closer.set_orders(orders);
         }
+    }
+
+    /// Returns a handle for the tasks that ask the servers. It does not keep the thread alive.
+    pub(super) fn quiet_closer(&self) -> Weak<QuietCloser> {
+        let closer = |kernel: &KernelPath| Arc::downgrade(&kernel.quiet_closer);
+        self.kernel.as_ref().map(closer).unwrap_or_default()
     }
 
     /// Removes the packets that wait for a service, without an answer to their clients.

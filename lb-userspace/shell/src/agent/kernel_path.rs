@@ -44,7 +44,7 @@ pub(super) struct KernelPath {
     pub(super) peer: Option<PeerLink>,
     flow_sweeper: Arc<FlowSweeper>,
     socket_resets: SocketResets,
-    pub(super) quiet_closer: QuietCloser,
+    pub(super) quiet_closer: Arc<QuietCloser>,
     watched_addresses: watch::Sender<WatchedAddresses>,
     blocked_clients: BlockedClients,
     /// `None` until [`Self::check_host`].
@@ -177,7 +177,7 @@ impl KernelPath {
             peer,
             flow_sweeper,
             socket_resets,
-            quiet_closer,
+            quiet_closer: Arc::new(quiet_closer),
             watched_addresses,
             host_checks: None,
             egress_failure: None,

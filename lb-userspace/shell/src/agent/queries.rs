@@ -107,6 +107,7 @@ impl MainLoop {
                     drop(answer.send(reset.map(|connections| ResetResponse { connections })));
                 });
             }
+            Query::Sessions(query, reply) => self.list_open_work(&query, reply),
             Query::Rebalance(request, reply) => self.rebalance(request, reply),
             Query::Forget(request, reply) => {
                 self.request(Request::Forget(request), Waiter::Forget(reply))
@@ -194,6 +195,7 @@ impl MainLoop {
                 .into_iter()
                 .chain(self.state_concerns())
                 .collect(),
+            busy_sessions: self.sessions.busy(),
             loop_delay: self.loop_delay,
             peers: peers.unwrap_or_default(),
             standing,

@@ -6,13 +6,13 @@ use std::time::Duration;
 use lb_api::{AgentEvent, EventKind, RebalanceRequest, RebalanceResponse, RebalancedServer, count};
 use lb_common::tables::target::TargetId;
 use lb_engine::agent::rebalance_plan::RebalanceStep;
-use lb_kernel::quiet::{QuietOrder, QuietOrders};
+use lb_kernel::quiet::QuietOrders;
 use tokio::time::{Instant, sleep};
 
 use crate::agent::run::MainLoop;
 use crate::operator::admin::{QueryError, Reply};
 
-/// Connections that are not quiet within this time stay open. The API needs an answer within 30 s.
+/// Connections that are not idle within this time stay open. The API needs an answer within 30 s.
 const TIME_LIMIT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -23,7 +23,11 @@ impl MainLoop {
             Ok(started) => started,
             Err(error) => return drop(reply.send(Err(error))),
         };
-        let history = self.history.clone();
+        let (history, agent) = (self.history.clone(), self.engine.agent());
+        let unasked = steps
+            .iter()
+            .find(|step| step.rule.is_none() && step.counts.to_close > 0);
+        let unasked = unasked.and_then(|step| agent.unasked_sessions(step.target).problem);
         tokio::spawn(async move {
             let end = Instant::now() + TIME_LIMIT;
             while orders.values().any(|order| order.remaining() > 0)
@@ -46,7 +50,13 @@ impl MainLoop {
                     ..AgentEvent::new(EventKind::Operator, text)
                 });
             }
-            drop(reply.send(Ok(sum_by_server(steps))));
+            let failed = || {
+                orders
+                    .values()
+                    .find_map(|order| order.busy_sessions().problem)
+            };
+            let (servers, problem) = (sum_by_server(steps), unasked.or_else(failed));
+            drop(reply.send(Ok(RebalanceResponse { servers, problem })));
         });
     }
 
@@ -64,26 +74,21 @@ impl MainLoop {
         let closing = steps
             .iter()
             .filter(|step| !request.dry_run && step.counts.to_close > 0);
-        let orders = closing.map(|step| {
-            (
-                step.target,
-                QuietOrder::new(step.quiet_time, step.counts.to_close),
-            )
-        });
-        let orders: QuietOrders = orders.collect();
-        if !orders.is_empty() && !self.paths.start_rebalance(orders.clone()) {
+        let rules = closing
+            .filter_map(|step| Some((step.target, step.rule.clone()?, step.counts.to_close)));
+        let Some(orders) = self.start_rebalance_orders(rules.collect()) else {
             let service = &request.service;
             let why = format!(
                 "lb: {service} is already being rebalanced; wait for the end of that command"
             );
             return Err(QueryError::Invalid(why));
-        }
+        };
         Ok((steps, orders))
     }
 }
 
 /// Adds the counts of each server, which has a target for each listener of the service.
-fn sum_by_server(steps: Vec<RebalanceStep>) -> RebalanceResponse {
+fn sum_by_server(steps: Vec<RebalanceStep>) -> Vec<RebalancedServer> {
     let mut servers: BTreeMap<_, RebalancedServer> = BTreeMap::new();
     for RebalanceStep { counts, .. } in steps {
         let sum = servers.entry(counts.server.clone()).and_modify(|sum| {
@@ -94,6 +99,5 @@ fn sum_by_server(steps: Vec<RebalanceStep>) -> RebalanceResponse {
         });
         sum.or_insert(counts);
     }
-    let servers = servers.into_values().collect();
-    RebalanceResponse { servers }
+    servers.into_values().collect()
 }

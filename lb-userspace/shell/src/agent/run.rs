@@ -35,6 +35,7 @@ use crate::agent::config_watcher::ConfigWatcher;
 use crate::agent::data_paths::{DataPaths, PathRequest};
 use crate::agent::options::RunOptions;
 use crate::agent::replies::Waiters;
+use crate::agent::sessions::Sessions;
 use crate::agent::signals::{self, Signals};
 use crate::agent::start::start;
 use crate::agent::supervisor::Supervisor;
@@ -139,6 +140,7 @@ pub(super) struct MainLoop {
     pub(super) uses_last_valid_file: bool,
     pub(super) paths: DataPaths,
     pub(super) probes: Probes,
+    pub(super) sessions: Sessions,
     pub(super) resolver: BackgroundResolver,
     pub(super) pod_watches: PodWatches,
     pub(super) web_server: WebServer,
@@ -225,6 +227,7 @@ impl MainLoop {
                 }
                 _ = load_tick.tick() => {
                     self.measure_load();
+                    self.sessions.expire();
                     self.received.extend(self.paths.read_established(self.engine.agent()));
                     self.paths.refresh(self.engine.config())
                 }

@@ -184,6 +184,7 @@ async fn activate(
         uses_last_valid_file: false,
         paths,
         probes,
+        sessions: Default::default(),
         resolver: BackgroundResolver::new(options.resolver.clone(), &events),
         pod_watches,
         web_server,

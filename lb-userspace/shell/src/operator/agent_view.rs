@@ -94,6 +94,8 @@ pub struct AgentView {
     pub pod_problems: BTreeMap<PoolName, String>,
     /// Other messages about this host.
     pub host_concerns: Vec<Concern>,
+    /// What the servers of draining targets say about their sessions.
+    pub busy_sessions: BTreeMap<TargetId, lb_api::BusySessions>,
     /// Delay of the main loop's last tick.
     pub loop_delay: Duration,
     /// The other balancers.
@@ -151,8 +153,15 @@ impl AgentView {
                 target.connections = open(target.id);
             }
         }
+        let busy = |id| self.busy_sessions.get(&TargetId(id)).cloned();
+        for target in &mut status.moving {
+            target.connections = open(target.id);
+            target.sessions.merge(busy(target.id).unwrap_or_default());
+        }
+        status.moving.retain(|target| target.connections > 0);
         for target in &mut status.draining {
             target.connections = open(target.id);
+            target.sessions = busy(target.id).or(target.sessions.take());
         }
         status.draining.retain(|target| target.connections > 0);
         for ((pool, server), server_override) in self.overrides.iter() {

@@ -128,8 +128,8 @@ impl Connection {
         let on_half_close = || entry.set_state(ConnectionState::Closing);
         let (sockets, listen) = ((&self.client, &server.socket), self.request.listen);
         let idle_timeout = || shared.service(listen).idle_timeout;
-        let quiet =
-            wait_for_quiet_close((shared, entry), assignment.target, sockets.into(), speaker);
+        let session = (assignment.target, [self.request.client, server.source]);
+        let quiet = wait_for_quiet_close((shared, entry), session, sockets.into(), speaker);
         // This is first polled when the relay has forwarded the bytes that were already there.
         let idle = async {
             acknowledge(&server.socket);

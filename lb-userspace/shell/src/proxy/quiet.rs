@@ -1,11 +1,12 @@
 //! Finds a moment between two requests, at which a connection can be closed (docs/design/0056).
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lb_common::tables::flow::{Direction, Tick};
 use lb_common::tables::target::TargetId;
-use lb_engine::quiet::{SocketSample, sample_interval};
+use lb_engine::sessions::Silence;
 use lb_kernel::clock;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
@@ -50,9 +51,10 @@ impl LastSpeaker {
 }
 
 /// Returns when the connection must be closed. The caller must then forward no further byte.
+/// `addresses` are the client, and the source that the server sees.
 pub(super) async fn wait_for_quiet_close(
     (shared, entry): (&Shared, &Registration),
-    target: TargetId,
+    (target, addresses): (TargetId, [SocketAddr; 2]),
     sockets: [&TcpStream; 2],
     speaker: &LastSpeaker,
 ) {
@@ -62,19 +64,29 @@ pub(super) async fn wait_for_quiet_close(
             entry.quiet_order_changed().await;
             continue;
         };
+        let answered = order.next_answer();
         let last_active = Tick(entry.last_active().load(Relaxed));
-        let mut sample = SocketSample {
-            server_spoke_last: speaker.0.load(Relaxed) == LastSpeaker::SERVER,
-            has_queued_bytes: false,
-            server_silence: Duration::from_millis(last_active.milliseconds_before(clock::now())),
-        };
-        // The system calls are only made if they can change the result.
-        if sample.is_quiet(order.quiet_time) {
-            sample.has_queued_bytes = sockets.into_iter().any(has_queued_bytes);
-        }
-        if sample.is_quiet(order.quiet_time) && order.take_one() {
+        let speaker = speaker.0.load(Relaxed);
+        let is_flushed = matches!(speaker, LastSpeaker::CLIENT | LastSpeaker::SERVER);
+        let silence = is_flushed.then_some(Silence {
+            time: Duration::from_millis(last_active.milliseconds_before(clock::now())),
+            is_answered: speaker == LastSpeaker::SERVER,
+        });
+        if order.permits(addresses, silence)
+            && !sockets.into_iter().any(has_queued_bytes)
+            && order.take_one()
+        {
             return;
         }
-        sleep(sample_interval(order.quiet_time)).await;
+        let pause = order.rule.next_sample(Instant::now());
+        // Boxed, so that only the connections of a drain need the memory.
+        Box::pin(async {
+            tokio::select! {
+                () = answered => {}
+                () = sleep(pause.unwrap_or(Duration::MAX)) => {}
+                () = entry.quiet_order_changed() => {}
+            }
+        })
+        .await;
     }
 }

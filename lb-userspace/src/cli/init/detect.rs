@@ -14,10 +14,13 @@ use lb_engine::{CheckReport, Outcome};
 use lb_host::network::resolver::SystemResolver;
 use toml::{Table, Value, toml};
 
-use super::file::{ServerLine, certificate_keys, check_keys, check_type, login_keys};
+use super::file::{
+    ServerLine, asks_another_program, certificate_keys, check_keys, check_type, login_keys,
+};
 use super::reach::Reach;
 use super::target::{AccessOptions, GivenHost, Target};
 use super::{members, variants};
+use crate::cli::grants;
 
 /// Time for each connection and each check.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,6 +46,10 @@ pub(super) struct Cluster<'a> {
     pub has_list: bool,
     /// True if the server rejects the checks with the given login.
     pub needs_login: bool,
+    /// True if the login is only for the question for the sessions, because the checks need none.
+    pub has_session_login: bool,
+    /// Why the server does not say which sessions are idle.
+    pub session_problem: Option<String>,
     /// True if the server's certificate cannot be verified.
     pub needs_ca: bool,
     /// Why a configuration would not work, and what is needed.
@@ -427,6 +434,15 @@ async fn describe<'a>(
         true => Approach::anonymous(system, tls, &target.access),
         false => Approach::with_access(system, tls, &target.access),
     };
+    // The password of the database must not go to the API of its cluster manager.
+    let has_session_login =
+        asks_another_program(system) && !needs_login(&report) && target.access.token_file.is_none();
+    if has_session_login && let Some(Value::Table(mut login)) = approach.keys.remove("login") {
+        login.insert("allow_cleartext".to_owned(), false.into());
+        approach
+            .keys
+            .insert("sessions".to_owned(), toml! { login = login }.into());
+    }
     if tls == Some(true) || !approach.keys.is_empty() {
         report = approach.inspector(&server)?.check().await;
     }
@@ -460,7 +476,14 @@ async fn describe<'a>(
     if needs_ca {
         approach = Approach::anonymous(system, tls, &target.access);
     }
+    let can_ask = obstacle.is_none() && !needs_ca && !needs_login(&report);
+    let session_problem = match can_ask {
+        true => grants::find_problem(&approach.pool(&server)?, server.address).await,
+        false => None,
+    };
     let mut cluster = Cluster {
+        has_session_login,
+        session_problem,
         system,
         access: &target.access,
         tls,

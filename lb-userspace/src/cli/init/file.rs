@@ -88,6 +88,11 @@ pub(super) fn check_type(system: &System) -> &str {
     check_type.and_then(Value::as_str).unwrap_or("tcp")
 }
 
+/// Returns true if the checks ask an API, and the question for the sessions asks the server itself.
+pub(super) fn asks_another_program(system: &System) -> bool {
+    system.pool.contains_key("sessions") && check_type(system).starts_with("http")
+}
+
 /// Returns the keys of `check` that differ from those of the system. `tls` is `None` if the system
 /// decides about TLS.
 pub(super) fn check_keys(system: &System, tls: Option<bool>, access: &AccessOptions) -> Table {
@@ -169,6 +174,7 @@ pub(super) struct ConfigText {
     servers: Vec<ServerLine>,
     tls: Option<bool>,
     access: AccessOptions,
+    has_session_login: bool,
     is_ipv6: bool,
     reach: Reach,
     has_hook: bool,
@@ -184,6 +190,7 @@ impl ConfigText {
             servers: cluster.servers.clone(),
             tls: cluster.tls,
             access: cluster.access.clone(),
+            has_session_login: cluster.has_session_login,
             is_ipv6: cluster.examined.is_ipv6(),
             reach: cluster.reach,
             has_hook: cluster.reach == Reach::Ethernet,
@@ -207,6 +214,7 @@ impl ConfigText {
             servers,
             tls: None,
             access: target.access.clone(),
+            has_session_login: asks_another_program(system) && target.access.token_file.is_none(),
             is_ipv6: addresses.first().is_some_and(IpAddr::is_ipv6),
             reach,
             has_hook: reach == Reach::Ethernet,
@@ -230,6 +238,7 @@ impl ConfigText {
     /// Takes the pool from `other`. The rest cannot change while the agent runs.
     pub fn set_pool(&mut self, other: Self) {
         (self.servers, self.tls, self.discover) = (other.servers, other.tls, other.discover);
+        self.has_session_login = other.has_session_login;
     }
 
     /// Returns true if the configuration needs the kernel program.
@@ -321,8 +330,15 @@ impl fmt::Display for ConfigText {
         }
         writeln!(out, "[pool.db]\nsystem = \"{name}\"\nserver = {servers}")?;
         let check = check_keys(self.system, self.tls, &self.access);
+        let (mut login_key, mut login) = ("login", login_keys(self.system, &self.access));
+        if self.has_session_login && self.access.has_secret() {
+            login.insert("allow_cleartext".to_owned(), false.into());
+        }
+        if self.has_session_login {
+            login_key = "sessions.login";
+        }
         for (key, table) in [
-            ("login", login_keys(self.system, &self.access)),
+            (login_key, login),
             ("check", check),
             ("discover", self.discover.clone()),
         ] {
@@ -395,6 +411,7 @@ mod tests {
             let server = Endpoint::parse("[fd00::11]:5432", None).unwrap();
             let balancers = ["fd00::11", "fd00::12"].map(|own| own.parse().unwrap());
             let text = ConfigText {
+                has_session_login: false,
                 system: System::find("patroni").unwrap(),
                 servers: vec![ServerLine::at(server)],
                 tls: None,

@@ -11,14 +11,13 @@ mod url;
 mod variants;
 
 use std::io::Write;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 use detect::Cluster;
 use file::{ConfigText, DEFAULT_CA_FILE};
 use keepalived::KeepalivedText;
 use lb_config::text::printable_lines;
-use lb_config::{Config, Login, System};
+use lb_config::{Config, Sessions, System};
 use lb_host::network::nics::Nics;
 use lb_host::network::resolver::SystemResolver;
 use lb_host::process::log;
@@ -29,7 +28,7 @@ use target::Target;
 use tokio::runtime::Runtime;
 pub(super) use url::configuration_for;
 
-use super::{ConfigFile, Failure};
+use super::{ConfigFile, Failure, grants};
 
 /// The arguments of `lb init`.
 #[derive(Debug, clap::Args)]
@@ -87,6 +86,7 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
             )
         }));
     }
+    report.extend(session_advice(&cluster).map(|advice| format!("\nFor planned work: {advice}")));
     if cluster.needs_ca && text.add_missing_ca_file() {
         report.push(format!(
             "\nCopy the certificate of the servers' CA to {DEFAULT_CA_FILE}."
@@ -163,30 +163,24 @@ fn setup_steps(cluster: &Cluster<'_>) -> Option<String> {
 
 /// Replaces the placeholders in a text of the system's file.
 fn fill_in(text: &str, cluster: &Cluster<'_>) -> String {
-    let user = cluster.access.user.as_deref().unwrap_or(Login::USER);
-    // The commands quote the name, and cannot contain further quotes.
-    let is_plain = |letter: char| letter.is_alphanumeric() || "_-.@".contains(letter);
-    let user = if user.chars().all(is_plain) {
-        user
-    } else {
-        "USER"
-    };
-    let source = source_address(cluster.examined);
-    let prefix = source.map(|source| ipnet::IpNet::from(source).to_string());
-    let source = source.map(|source| source.to_string());
-    text.replace("{source_prefix}", prefix.as_deref().unwrap_or("ADDRESS/32"))
-        .replace("{source}", source.as_deref().unwrap_or("ADDRESS"))
-        .replace("{user}", user)
+    let text = text.replace("{grant}", grant(cluster.system).unwrap_or_default());
+    grants::fill_in(&text, cluster.access.user.as_deref(), cluster.examined)
 }
 
-/// Returns the address from which this host reaches `server`. Connecting a UDP socket sends nothing.
-fn source_address(server: SocketAddr) -> Option<IpAddr> {
-    let any = if server.is_ipv4() {
-        "0.0.0.0:0"
-    } else {
-        "[::]:0"
+/// Returns what the user of a system needs to see which sessions are idle.
+fn grant(system: &System) -> Option<&str> {
+    let of_protocol = || {
+        let protocol = system.pool_default(&["sessions", "type"])?.clone();
+        Sessions::system_of(protocol.try_into().ok()?)?
+            .init
+            .grant
+            .as_deref()
     };
-    let socket = UdpSocket::bind(any).ok()?;
-    socket.connect(server).ok()?;
-    Some(socket.local_addr().ok()?.ip()).filter(|source| !source.is_loopback())
+    system.init.grant.as_deref().or_else(of_protocol)
+}
+
+/// Returns what is missing for that, unless the login itself is.
+fn session_advice(cluster: &Cluster<'_>) -> Option<String> {
+    let problem = cluster.session_problem.as_ref()?;
+    Some(grants::explain(problem, &fill_in("{grant}", cluster)))
 }

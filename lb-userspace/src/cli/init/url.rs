@@ -96,6 +96,9 @@ fn describe(cluster: Cluster<'_>) -> Result<ConfigText, Failure> {
     if let Some(note) = &system.init.note {
         info!("{}", fill_in(note, &cluster));
     }
+    if let Some(advice) = super::session_advice(&cluster) {
+        info!("{}", Vec::from_iter(advice.split_whitespace()).join(" "));
+    }
     if cluster.needs_ca {
         warn!(
             "the checks fail until the servers' certificates can be verified; add --ca-file FILE"

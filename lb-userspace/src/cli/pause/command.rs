@@ -9,10 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lb_api::{
-    Confirmation, Grade, PauseResponse, ResumeRequest, Role, ServerState, ServerStatus, Status,
-    path,
-};
+use lb_api::{Confirmation, Grade, PauseResponse, Role, ServerState, ServerStatus, Status, path};
 use lb_config::text::printable_lines;
 use lb_config::{Route, ServiceName};
 use lb_host::process::log;
@@ -24,6 +21,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
 use super::Pause;
+use super::drain::{Drain, Paused};
 use super::switchover::{Leadership, Progress};
 use crate::cli::{Failure, client};
 
@@ -42,14 +40,39 @@ pub(super) fn run_during_pause(
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     let interrupts = Interrupts::block().map_err(Failure::Runtime)?;
-    let (mut pause, peers) = RenewedPause::start(arguments, interrupts)?;
-    for service in &pause.services {
-        print(out, &format!("{service}: paused, new connections wait"));
-    }
-    Confirmation::warnings(&peers).for_each(|line| print(out, &line));
+    let sleep = |time: Duration| match interrupts.wait(time.as_millis() as u16) {
+        Some(Interrupt { signal, .. }) => Err(Failure::DuringPause {
+            problems: vec![format!("interrupted by {signal}")],
+        }),
+        None => Ok(()),
+    };
+    let mut drain = Drain {
+        arguments,
+        sleep: &sleep,
+        report: &mut |response| {
+            let PauseResponse { services, peers } = client::parse(&response?)?;
+            for service in &services {
+                print(out, &format!("{service}: paused, new connections wait"));
+            }
+            Confirmation::warnings(&peers).for_each(|line| print(out, &line));
+            Ok(())
+        },
+        paused: None,
+    };
+    let (drained, paused) = (drain.run(), drain.paused);
+    let Some(Paused { since, services }) = paused else {
+        return drained;
+    };
+    let mut pause = RenewedPause {
+        arguments,
+        services,
+        interrupts,
+        renewed_at: since,
+        is_overdue: false,
+    };
     let mut problems = Vec::new();
     let mut server = None;
-    match pause.wait_for_drain() {
+    match drained {
         Ok(()) => {
             let status = client::fetch(pause.socket(), path::STATUS).ok();
             let before = status.and_then(|status| Leadership::of(&status, &pause.services));
@@ -64,15 +87,17 @@ pub(super) fn run_during_pause(
                 Err(problem) => problems.push(problem),
             }
         }
-        Err(problem) => problems.push(format!("{problem}; the command was not started")),
+        Err(failure) => {
+            let problem = match failure {
+                Failure::DuringPause { problems } => problems.concat(),
+                error => format!("cannot wait for the drain: {error}"),
+            };
+            problems.push(format!("{problem}; the command was not started"));
+        }
     }
 
     let service = arguments.service.clone();
-    let request = ResumeRequest {
-        service: service.clone(),
-        local: arguments.scope.local,
-    };
-    let response = client::post(pause.socket(), path::RESUME, &request);
+    let response = client::post(pause.socket(), path::RESUME, &arguments.resume_request());
     let peers = match response.and_then(|body| client::parse(&body)) {
         Ok(PauseResponse { peers, .. }) => peers,
         Err(source) => {
@@ -119,25 +144,6 @@ struct RenewedPause<'a> {
 }
 
 impl<'a> RenewedPause<'a> {
-    /// Also returns the answers of the other balancers.
-    fn start(
-        arguments: &'a Pause,
-        interrupts: Interrupts,
-    ) -> Result<(Self, Vec<Confirmation>), Failure> {
-        let renewed_at = Instant::now();
-        let socket = &arguments.connection.socket;
-        let response = client::post(socket, path::PAUSE, &arguments.request())?;
-        let PauseResponse { services, peers } = client::parse(&response)?;
-        let pause = Self {
-            arguments,
-            services,
-            interrupts,
-            renewed_at,
-            is_overdue: false,
-        };
-        Ok((pause, peers))
-    }
-
     fn socket(&self) -> &'a Path {
         &self.arguments.connection.socket
     }
@@ -156,24 +162,6 @@ impl<'a> RenewedPause<'a> {
             Err(error) => warn(&format!("cannot renew the pause, trying again: {error}")),
         }
         self.is_overdue = response.is_err();
-    }
-
-    /// Waits until no connection is left, if the pause has a drain. Does not renew the pause,
-    /// because that would postpone the end of the drain. A drain takes at most half of the pause.
-    fn wait_for_drain(&self) -> Result<(), String> {
-        let failed = |error: Failure| format!("cannot wait for the drain: {error}");
-        let mut timeout_ms = 0;
-        loop {
-            if let Some(Interrupt { signal, .. }) = self.interrupts.wait(timeout_ms) {
-                return Err(format!("interrupted by {signal}"));
-            }
-            if !self.arguments.drain
-                || !self.arguments.is_draining(&self.services).map_err(failed)?
-            {
-                return Ok(());
-            }
-            timeout_ms = POLL_INTERVAL_MS;
-        }
     }
 
     /// Runs the program until it exits, and forwards interrupts to it.

@@ -3,6 +3,7 @@
 mod file;
 mod probes;
 mod sabotage;
+mod sessions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,11 +18,12 @@ use lb_config::{AdminState, Clock, Config, PoolName, ServerName};
 use lb_engine::balancer::{BalancerAction, Request, Round, Startup, StateFile};
 use lb_engine::coordination::Notice;
 use lb_engine::layers::{HostNetwork, PodReports};
+use lb_engine::sessions::CloseRule;
 use lb_engine::{Action, Answer, Balancer, Event, KernelTables, NextHop, Op, TICK, TargetEntry};
 use probes::{Network, Probes};
 pub use sabotage::Sabotage;
 
-use crate::checker::{Service, View};
+use crate::checker::{Service, View, Work};
 use crate::scenario::{Feature, Scenario};
 use crate::servers::{Host, Servers, host_at};
 use crate::{Time, seconds};
@@ -29,6 +31,7 @@ use crate::{Time, seconds};
 struct Agent {
     engine: Balancer,
     probes: BTreeMap<PoolName, Probes>,
+    close_rules: Vec<((Service, Host), CloseRule)>,
 }
 
 impl Agent {
@@ -217,10 +220,10 @@ impl BalancerHost {
         });
         let mut agent = Agent {
             probes: probes.collect(),
+            close_rules: Vec::new(),
             engine: startup.finish(installed, is_adopted, links, self.clock()),
         };
         self.view.started = self.now;
-        self.view.closing.clear();
         self.configure(&mut agent);
         self.execute(&mut agent, servers);
         self.agent = Some(agent);
@@ -258,6 +261,11 @@ impl BalancerHost {
         self.run_checks(&mut agent, (POOL, servers), servers);
         let mut services = agent.engine.config().services.values();
         self.view.is_paused = services.any(|service| service.pause.is_some());
+        for &((service, host), ref rule) in &agent.close_rules {
+            let answers = self.view.hears(servers, host);
+            let closed = sessions::closed_by(rule, self.epoch + self.now, answers);
+            (self.view.closes).extend(closed.map(|work| (service, host, work)));
+        }
         self.agent = Some(agent);
     }
 
@@ -392,13 +400,17 @@ impl BalancerHost {
                 };
                 agent.probes_of(POOL).send(self.now, (event, None));
             }
-            Action::CloseWhenQuiet(ids) if !self.breaks(Sabotage::KeepsConnections) => {
+            Action::CloseSessions(rules) if !self.breaks(Sabotage::KeepsConnections) => {
                 let targets = &self.tables.get_or_insert_default().targets;
-                let sessions = ids.keys().filter_map(|id| session_of(targets.get(id)?));
-                self.view.closing = sessions.collect();
+                let rules = rules.into_iter().filter_map(|(id, mut rule)| {
+                    self.sabotage
+                        .inspect(|sabotage| sabotage.distort_rule(&mut rule));
+                    Some((session_of(targets.get(&id)?)?, rule))
+                });
+                agent.close_rules = rules.collect();
             }
             Action::Notice(notice) => self.log.push((self.now, notice.to_string())),
-            Action::ListMembers { .. } | Action::SetVips(_) | Action::CloseWhenQuiet(_) => {}
+            Action::ListMembers { .. } | Action::SetVips(_) | Action::CloseSessions(_) => {}
         }
     }
 
@@ -438,7 +450,8 @@ impl BalancerHost {
         let all_sessions = tables.targets.values().filter_map(session_of);
         match self.sabotage {
             Some(Sabotage::ResetsAll) => view.resets.extend(all_sessions),
-            Some(Sabotage::ClosesAll) => view.closing.extend(all_sessions),
+            Some(Sabotage::ClosesAll) => (view.closes)
+                .extend(all_sessions.map(|(service, host)| (service, host, Work::Idle))),
             Some(Sabotage::Panics) => panic!("the plan breaks an invariant"),
             _ => {}
         }

@@ -1,6 +1,7 @@
 //! Ways to break a rule of a balancer, for the tests that show that the checker can fail. They change
 //! what the engine reads, or what becomes of its actions.
 
+use lb_engine::sessions::{CloseRule, Timer};
 use lb_engine::{Event, Outcome, Role};
 
 use crate::{Time, seconds};
@@ -20,6 +21,8 @@ pub enum Sabotage {
     ResetsAll,
     /// Each plan closes the quiet connections of all targets.
     ClosesAll,
+    /// Drains do not ask the server, and close each session after a short silence.
+    TrustsTimer,
     /// Each request for the members is sent four times.
     RepeatsRequests,
     /// A member that is missing from the list leaves the pool at once.
@@ -35,6 +38,13 @@ pub enum Sabotage {
 }
 
 impl Sabotage {
+    /// Changes a rule on its way to the data path.
+    pub fn distort_rule(self, rule: &mut CloseRule) {
+        if self == Self::TrustsTimer {
+            (rule.question, rule.timer) = (None, Timer::After(seconds(1)));
+        }
+    }
+
     /// Changes an event on its way to the engine.
     pub fn distort(self, event: &mut Event, now: Time) {
         let Event::Checked { server, report, .. } = event else {

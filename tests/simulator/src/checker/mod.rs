@@ -25,7 +25,7 @@ use knowledge::Knowledge;
 use lb_config::words;
 use plain::PlainBalancer;
 use readers::Readers;
-pub use view::{Channel, Evidence, Service, View};
+pub use view::{Channel, Evidence, Service, View, Work};
 
 use crate::servers::{Host, Servers};
 use crate::{Time, seconds};
@@ -53,7 +53,9 @@ words! {
         NeedlessReset = "NeedlessReset",
         /// The same for a close between two requests.
         NeedlessClose = "NeedlessClose",
-        /// Readers stay with a leader or a lagging replica, although a good replica gets new ones.
+        /// A transaction or a statement is closed without a command, or although its server reports it.
+        CutWork = "CutWork",
+        /// Idle readers stay with a leader or a lagging replica, although a good replica gets new ones.
         StrandedReader = "StrandedReader",
         /// Unanswered requests pile up on a server.
         Overload = "Overload",

@@ -1,15 +1,15 @@
-//! Checks that readers leave a server that no longer suits them, but only after a grace time.
+//! Checks that idle readers leave a server that no longer suits them, but only after a grace time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{PATIENCE, Service, Subject};
+use super::{PATIENCE, Service, Subject, Work};
 use crate::servers::{Host, Role, Servers, System};
 use crate::{Time, seconds};
 
 /// Readers stay at least this long while another server gets the new ones.
 const GRACE: Duration = seconds(20);
-/// They stay at most this long. A lagging replica of Patroni keeps them the longest.
+/// They stay at most this long.
 const STAY_MAX: Duration = seconds(60);
 
 /// The open connections for reads to one server.
@@ -28,7 +28,7 @@ struct Connections {
 pub(super) struct Readers(BTreeMap<Host, Connections>);
 
 impl Readers {
-    /// Returns true if the balancer may end the sessions for reads with this server.
+    /// Returns true if the balancer may close the idle sessions for reads with this server.
     pub(super) fn may_move(&self, host: Host, now: Time) -> bool {
         self.0.get(&host).is_some_and(|open| {
             // The balancer notices late that the server has recovered.
@@ -67,11 +67,16 @@ impl Readers {
             let is_due = is_replaced
                 && is_unsuited
                 && can_move
-                && view.reaches(servers, host)
+                && servers.system.lists_sessions()
+                && view.hears(servers, host)
                 && !view.disabled.contains(&host);
             open.replaced_since = open.replaced_since.or(Some(now)).filter(|_| is_replaced);
             open.last_unsuited = may_move.then_some(now).or(open.last_unsuited);
-            open.due_since = open.due_since.or(Some(now)).filter(|_| is_due);
+            let is_closed = view.closes.contains(&(Service::Read, host, Work::Idle));
+            open.due_since = open
+                .due_since
+                .or(Some(now))
+                .filter(|_| is_due && !is_closed);
             if open
                 .due_since
                 .is_some_and(|at| now > at + STAY_MAX + PATIENCE)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Checker, PATIENCE, Service, Situation, Subject, Symptom};
+use super::{Checker, PATIENCE, Service, Situation, Subject, Symptom, Work};
 use crate::seconds;
 use crate::servers::{Host, Role, System};
 
@@ -35,18 +35,22 @@ impl Checker {
         if sessions.values().any(|&since| since < view.started) && now > view.started + PATIENCE {
             self.reach(Situation::SessionSurvives);
         }
-        let closes = view.closing.iter().filter(|_| view.running_since.is_some());
-        let closes = closes.map(|session| (session, Symptom::NeedlessClose, "closes"));
-        let resets = view
-            .resets
-            .iter()
-            .map(|session| (session, Symptom::NeedlessReset, "resets"));
-        for (&(service, host), symptom, verb) in resets.chain(closes) {
+        self.check_work(subject);
+        let closes = view.closes.iter();
+        let closes = closes.map(|&(service, host, work)| ((service, host), Some(work)));
+        let resets = view.resets.iter().map(|&session| (session, None));
+        for ((service, host), work) in resets.chain(closes) {
+            let (symptom, verb) = match work {
+                None => (Symptom::NeedlessReset, "resets"),
+                Some(Work::Idle) => (Symptom::NeedlessClose, "closes"),
+                Some(_) => (Symptom::CutWork, "closes busy and"),
+            };
             let record = &mut self.records[index];
-            let session = record.sessions.remove(&(service, host));
-            if service == Service::Read && record.readers.may_move(host, now) {
+            // The busy sessions stay after a close of the idle ones.
+            let may_move = service == Service::Read && record.readers.may_move(host, now);
+            if may_move && work == Some(Work::Idle) {
                 self.reach(Situation::ReadersMove);
-            } else if session.is_some_and(|since| now >= since + SESSION_DELAY)
+            } else if (record.sessions.remove(&(service, host))).is_some_and(|since| now >= since + SESSION_DELAY)
                 // Safety demands the reset of a server that has last answered for the previous cluster.
                 && !record.knowledge.has_old_identity(servers, host)
             {
@@ -60,6 +64,26 @@ impl Checker {
         if let Some(host) = self.records[index].readers.advance(subject) {
             let text = format!("leaves its readers on n{host}, although a replica is better");
             self.fail(subject, Symptom::StrandedReader, &text);
+        }
+    }
+}
+
+impl Checker {
+    /// Checks that a drain keeps the work that its server reports.
+    fn check_work(&mut self, subject: Subject<'_>) {
+        let Subject { servers, view, .. } = subject;
+        let mut cut = view.closes.iter().filter(|(.., work)| *work != Work::Idle);
+        let is_reported = |host| {
+            servers.system.lists_sessions()
+                && view.hears(servers, host)
+                && view.pool.contains(&host)
+        };
+        if let Some(&(service, host, _)) = cut.find(|&&(_, host, _)| is_reported(host)) {
+            let text = format!(
+                "closes sessions for {} that n{host} calls busy",
+                service.noun()
+            );
+            self.fail(subject, Symptom::CutWork, &text);
         }
     }
 }

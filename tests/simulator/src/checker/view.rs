@@ -22,6 +22,20 @@ impl Service {
     }
 }
 
+/// What a session does while it is silent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    Idle,
+    /// Its client pauses in a transaction.
+    Transaction,
+    /// Its server works on a long statement.
+    Statement,
+}
+
+impl Work {
+    pub const ALL: [Self; 3] = [Self::Idle, Self::Transaction, Self::Statement];
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Channel {
     Check,
@@ -80,8 +94,6 @@ pub struct View {
     pub is_paused: bool,
     /// The servers for new connections of each service. `None` without a data path.
     pub targets: Option<[Vec<Host>; 2]>,
-    /// The sessions that it closes as soon as they are quiet.
-    pub closing: BTreeSet<(Service, Host)>,
     pub has_second_pool: bool,
     /// The server for the writes of the second pool, which n1 leads.
     pub second_writer: Option<Host>,
@@ -95,6 +107,7 @@ pub struct View {
     /// The server for writes after each plan, with the length of `evidence` at that time.
     pub selections: Vec<(usize, Host)>,
     pub resets: Vec<(Service, Host)>,
+    pub closes: Vec<(Service, Host, Work)>,
     /// The servers that it has asked for their members.
     pub list_requests: Vec<Host>,
 }
@@ -106,6 +119,7 @@ impl View {
         self.evidence.clear();
         self.selections.clear();
         self.resets.clear();
+        self.closes.clear();
         self.list_requests.clear();
     }
 
@@ -120,7 +134,7 @@ impl View {
     }
 
     /// Returns true if the server answers the checks of this balancer in time.
-    pub(super) fn hears(&self, servers: &Servers, host: Host) -> bool {
+    pub fn hears(&self, servers: &Servers, host: Host) -> bool {
         self.reaches(servers, host) && servers.now >= servers.nodes[host].busy_until
     }
 

@@ -31,6 +31,14 @@ words! {
 }
 
 impl System {
+    /// Returns true if a server says which sessions are idle. The file has no login for Patroni.
+    pub const fn lists_sessions(self) -> bool {
+        matches!(
+            self,
+            Self::Postgresql | Self::Mysql | Self::Galera | Self::Redis
+        )
+    }
+
     pub(crate) const fn is_raft(self) -> bool {
         matches!(self, Self::RaftNode | Self::Etcd)
     }

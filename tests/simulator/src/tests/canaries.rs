@@ -28,6 +28,10 @@ fn canary(symptom: Symptom) -> (Sabotage, &'static str) {
             Sabotage::ClosesAll,
             "0 postgresql 1 1 second-site: 45000 LbToggleServer 2 0 300",
         ),
+        Symptom::CutWork => (
+            Sabotage::TrustsTimer,
+            "0 postgresql 1 1: 0 Lag 0 0 90000, 60000 LbClear 0 0 0",
+        ),
         Symptom::StrandedReader => (
             Sabotage::KeepsConnections,
             "0 postgresql 1 1: 0 Lag 0 0 90000, 60000 LbClear 0 0 0",

@@ -112,6 +112,7 @@ impl World<'_> {
                 service: "write".into(),
                 timeout_ms: step.duration.as_millis() as u64,
                 drain: false,
+                drain_ms: None,
                 local,
                 handover,
             })

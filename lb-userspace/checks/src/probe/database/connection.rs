@@ -7,7 +7,7 @@ use lb_engine::Outcome;
 use tokio::net::TcpStream;
 
 use super::response::{QueryResult, Response};
-use super::wire::{Wire, WireError};
+use super::wire::{ANSWER_MAX, Wire, WireError};
 use super::{mongodb, mysql, postgresql, redis};
 use crate::probe::check::CheckResult;
 use crate::probe::connect::explain_error;
@@ -23,6 +23,8 @@ pub struct Account {
     pub peer: Peer,
     pub tls: Option<Tls>,
     pub login: Login,
+    /// Maximum size of the answer to a query, in bytes.
+    pub answer_max: usize,
 }
 
 /// Why a login or a query has failed. The texts in the tuple variants come from the server.
@@ -121,6 +123,7 @@ impl Account {
             peer: peer.clone(),
             tls: check.tls.clone(),
             login: check.login.clone().unwrap_or_default(),
+            answer_max: ANSWER_MAX,
         })
     }
 
@@ -135,7 +138,7 @@ impl Account {
         stream: TcpStream,
         password: Option<&Password>,
     ) -> Result<Connection, CheckResult> {
-        let mut cancellation = None;
+        let (mut cancellation, port) = (None, stream.local_addr().map_or(0, |it| it.port()));
         let wire = match self.protocol {
             Protocol::Postgresql => {
                 postgresql::log_in(self, stream, password, &mut cancellation).await
@@ -144,9 +147,12 @@ impl Account {
             Protocol::Redis => redis::log_in(self, stream, password).await,
             Protocol::Mongodb => self.start_tls(stream).await,
         };
+        let mut wire = wire.map_err(|error| error.explain(self.protocol, &self.peer))?;
+        wire.answer_max = self.answer_max;
         Ok(Connection {
             protocol: self.protocol,
-            wire: wire.map_err(|error| error.explain(self.protocol, &self.peer))?,
+            wire,
+            port,
             denied: BTreeMap::new(),
             cancellation,
         })
@@ -173,6 +179,8 @@ pub enum Denied {
 pub struct Connection {
     protocol: Protocol,
     wire: Wire,
+    /// Its source port.
+    port: u16,
     /// The skipped queries with their errors. They are not sent again on this connection, because
     /// the server may log each error.
     denied: BTreeMap<String, String>,
@@ -188,7 +196,10 @@ impl Connection {
         denied: Denied,
         peer: &Peer,
     ) -> Result<Response, CheckResult> {
-        let mut response = Response::default();
+        let mut response = Response {
+            port: self.port,
+            ..Response::default()
+        };
         for (index, query) in queries.iter().enumerate() {
             let may_skip = index > 0 || denied == Denied::IsSkipped;
             if !(may_skip && self.denied.contains_key(query)) {

@@ -24,6 +24,8 @@ use connection::{Account, Connection, Denied};
 use lb_config::{Check, Protocol};
 use lb_engine::Outcome;
 use lb_host::process::panics::catch_panic;
+#[cfg(test)]
+pub use response::QueryResult;
 pub use response::Response;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -117,8 +119,15 @@ const QUERY_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration:
 impl Database {
     /// Returns `None` if the check sends no queries.
     pub fn new(check: &Check, peer: &Peer) -> Option<Self> {
+        Self::with_answer_limit(check, peer, wire::ANSWER_MAX)
+    }
+
+    /// Like [`Self::new`], for queries whose answers have up to `answer_max` bytes.
+    pub fn with_answer_limit(check: &Check, peer: &Peer, answer_max: usize) -> Option<Self> {
+        let mut account = Account::new(check, peer)?;
+        account.answer_max = answer_max;
         Some(Self {
-            account: Arc::new(Account::new(check, peer)?),
+            account: Arc::new(account),
             timeout: check.timeout,
             connect_timeout: check
                 .timeout
@@ -165,7 +174,7 @@ impl Database {
         .await
     }
 
-    /// Runs the queries for a member list. Those for which the user lacks a privilege are skipped.
+    /// Runs the queries for a list of members or sessions. Those for which the user lacks a privilege are skipped.
     ///
     /// # Errors
     /// The reason why there is no response.
@@ -180,6 +189,14 @@ impl Database {
                 .await
         })
         .await
+    }
+
+    /// Closes the connection, unless it is in use.
+    pub fn disconnect(&self) {
+        if let Ok(mut state) = self.state.try_lock() {
+            state.connection = None;
+            drop(state.login.try_join_next());
+        }
     }
 
     async fn until<T>(

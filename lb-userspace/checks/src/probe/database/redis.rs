@@ -81,7 +81,10 @@ async fn receive(wire: &mut Wire) -> Result<Frame, Error> {
 }
 
 fn parse_frame(buffer: &mut BytesMut) -> Result<Option<Frame>, WireError> {
-    if buffer.windows(2).filter(|pair| pair == b"\n*").count() > ARRAYS_MAX {
+    // A long string arrives in many parts, and must not be searched for each of them.
+    if buffer.starts_with(b"*")
+        && buffer.windows(2).filter(|pair| pair == b"\n*").count() > ARRAYS_MAX
+    {
         return Err(WireError::TooLong);
     }
     let Some((frame, length)) = decode(buffer).map_err(|_| WireError::Invalid)? else {

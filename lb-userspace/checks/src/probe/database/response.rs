@@ -22,9 +22,27 @@ pub struct Response {
     pub warnings: Vec<String>,
     /// True if the open connection works, but the server answers no new login.
     pub has_hung_login: bool,
+    /// The source port of the connection.
+    pub port: u16,
 }
 
 impl Response {
+    /// Returns the rows of all SQL queries.
+    pub fn rows(&self) -> impl Iterator<Item = &Fields> {
+        self.results.iter().flat_map(|result| match result {
+            QueryResult::Rows(rows) => &rows[..],
+            QueryResult::Fields(_) => &[],
+        })
+    }
+
+    /// Returns the answers to commands that are texts.
+    pub fn replies(&self) -> impl Iterator<Item = &str> {
+        self.results.iter().filter_map(|result| match result {
+            QueryResult::Fields(fields) => fields.get("reply")?.as_str(),
+            QueryResult::Rows(_) => None,
+        })
+    }
+
     /// Returns one object with the columns of each query's first row. The rows of MySQL's `SHOW
     /// STATUS` and `SHOW VARIABLES` each give one value.
     pub fn to_object(&self) -> Json {
@@ -43,13 +61,9 @@ impl Response {
 
     /// Returns the same object, with all rows of all queries in the array `members`.
     pub fn to_list(&self) -> Json {
-        let rows = self.results.iter().flat_map(|result| match result {
-            QueryResult::Rows(rows) => &rows[..],
-            QueryResult::Fields(_) => &[],
-        });
         let mut object = self.to_object();
         if object.get("members").is_none() {
-            object["members"] = rows.cloned().map(Json::Object).collect();
+            object["members"] = self.rows().cloned().map(Json::Object).collect();
         }
         object
     }

@@ -13,7 +13,7 @@ use crate::credentials::explain_tls_error;
 use crate::probe::check::CheckResult;
 use crate::probe::stream::Stream;
 
-/// Maximum size of the answer to one request, in bytes.
+/// Maximum size of one message, and by default of the answer to one request, in bytes.
 pub const ANSWER_MAX: usize = 64 * 1024;
 
 /// Why there is no message.
@@ -58,6 +58,8 @@ pub struct Wire<S = Stream> {
     buffer: BytesMut,
     /// Number of bytes since the last request.
     received: usize,
+    /// Maximum of `received`.
+    pub answer_max: usize,
 }
 
 impl<S> fmt::Debug for Wire<S> {
@@ -73,6 +75,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             stream,
             buffer: BytesMut::new(),
             received: 0,
+            answer_max: ANSWER_MAX,
         }
     }
 
@@ -102,7 +105,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             if let Some(message) = parse(&mut self.buffer)? {
                 return Ok(message);
             }
-            if self.received > ANSWER_MAX {
+            if self.received > self.answer_max {
                 return Err(WireError::TooLong);
             }
             self.buffer.reserve(4096);

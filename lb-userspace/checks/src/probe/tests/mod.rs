@@ -49,6 +49,7 @@ fn pool(address: SocketAddr, kind: CheckKind, role: Option<RoleCheck>) -> Pool {
         send_proxy: None,
         dns_interval: Pool::DNS_INTERVAL,
         dns_answers: lb_config::DnsAnswers::Auto,
+        sessions: None,
         discover: None,
         kubernetes: None,
         servers: vec![Server::new("n1".into(), address, None, None)],

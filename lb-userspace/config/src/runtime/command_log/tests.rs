@@ -140,6 +140,7 @@ fn clear(server: Option<&str>) -> Command {
 
 fn pause(seconds: u64) -> Command {
     Command::Pause {
+        drain_ms: None,
         listener: "s".into(),
         timeout_ms: seconds * 1000,
         drain: true,

@@ -274,7 +274,7 @@ impl Pool {
                 has_passed: member.has_passed(),
                 is_overdue: member.is_overdue
                     && member.last_watch_message < Some(member.last_checked),
-                may_serve: member.may_serve(),
+                may_serve: member.may_serve(self.evidence() == Some(lb_config::Evidence::Lock)),
                 answer: member.answer.as_ref().filter(|_| !member.is_left_behind),
                 word,
                 company: member.company,

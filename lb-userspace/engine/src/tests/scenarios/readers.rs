@@ -80,6 +80,41 @@ fn drain_timeout_lengthens_the_drain_but_does_not_shorten_the_grace_time() {
 }
 
 #[test]
+fn without_a_setting_readers_get_no_deadline_until_a_command_sets_one() {
+    let mut test = start(Route::Replicas, |read| {
+        read.on_change = ConnectionAction::MoveIdle
+    });
+    let (cluster, id) = ([LEADER, CURRENT, LAGGING], test.id(READ, 3));
+    let is_moving = |test: &TestAgent| {
+        let moving = test.agent.status(test.now).moving;
+        moving.iter().any(|target| target.id == id.0)
+    };
+    test.run(cluster, GRACE - SECOND);
+    assert!(!is_moving(&test));
+    assert!(!test.run(cluster, DRAIN * 10).contains(&id));
+    assert!(is_moving(&test) && test.agent.draining(test.now).is_empty());
+    let mut config = (*test.agent.config).clone();
+    config.services.get_mut("read").unwrap().pause = Some(lb_config::Pause {
+        until: test.now + DRAIN,
+        reset_at: Some(test.now + SECOND),
+    });
+    test.configure(config);
+    assert!(test.run(cluster, 2 * SECOND).contains(&id));
+}
+
+#[test]
+fn a_move_without_a_deadline_ends_with_its_last_connection() {
+    let mut test = start(Route::Replicas, |read| {
+        read.on_change = ConnectionAction::MoveIdle
+    });
+    test.run([LEADER, CURRENT, LAGGING], GRACE + SECOND);
+    for is_moving in [true, false] {
+        test.handle(Event::ConnectionsCounted { open: [].into() });
+        assert_eq!(!test.agent.status(test.now).moving.is_empty(), is_moving);
+    }
+}
+
+#[test]
 fn spikes_of_lag_move_nothing() {
     let mut test = start(Route::Replicas, |_| ());
     for _ in 0..3 {

@@ -40,7 +40,7 @@ fn checks_and_notices(actions: &[Action]) -> Vec<&Action> {
         Action::Apply(_)
         | Action::SetCheckInterval { .. }
         | Action::SetVips(_)
-        | Action::CloseWhenQuiet(_)
+        | Action::CloseSessions(_)
         | Action::ListMembers { .. }
         | Action::ResolveHost { .. } => false,
     };
@@ -147,10 +147,12 @@ fn a_removed_server_is_drained() {
 
 #[test]
 fn a_drain_closes_quiet_connections_until_its_end() {
-    let quiet_time = Service::QUIET_TIME;
+    let time = Duration::from_millis(50);
+    let quiet_time = lb_config::QuietTime::After(time);
+    let rule = crate::sessions::CloseRule::new(quiet_time, None, None).unwrap();
     let orders = |actions: Vec<Action>| {
         actions.into_iter().find_map(|action| match action {
-            Action::CloseWhenQuiet(targets) => Some(Vec::from_iter(targets)),
+            Action::CloseSessions(targets) => Some(Vec::from_iter(targets)),
             _ => None,
         })
     };
@@ -162,16 +164,16 @@ fn a_drain_closes_quiet_connections_until_its_end() {
         [(WRITE, 1), (READ, 2), (READ, 3)].map(|(port, number)| test_agent.id(port, number));
     assert_eq!(orders(test_agent.configure(without_server(&config))), None);
     for service in config.services.values_mut() {
-        service.quiet_time = Some(quiet_time);
+        service.quiet_time = quiet_time;
     }
     let mut config = without_server(&config);
     let actions = test_agent.configure(config.clone());
-    assert_eq!(orders(actions), Some(vec![(removed, quiet_time)]));
+    assert_eq!(orders(actions), Some(vec![(removed, rule.clone())]));
     assert_eq!(orders(test_agent.wait(DRAIN)), Some(vec![]));
 
     config.services.remove("read");
     let actions = test_agent.configure(config);
-    assert_eq!(orders(actions), Some(vec![(reader, quiet_time)]));
+    assert_eq!(orders(actions), Some(vec![(reader, rule)]));
     let deposed = test_agent.check(1, Replica(Some(99)));
     assert_eq!(reset_targets(&deposed), [writer]);
     assert_eq!(orders(deposed), None);

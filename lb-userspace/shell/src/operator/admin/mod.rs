@@ -35,6 +35,8 @@ pub enum Query {
     Events(lb_api::EventFilter, Reply<lb_api::Events>),
     /// The kernel program's decision about a new connection.
     Trace(lb_api::TraceQuery, Reply<lb_api::Trace>),
+    /// The connections of a service that a drain would have to wait for.
+    Sessions(lb_api::SessionQuery, Reply<lb_api::OpenWork>),
     /// Reloads the configuration file.
     Reload(Reply<lb_api::ReloadResponse>),
     /// Changes a server until the change is cleared.

@@ -38,6 +38,7 @@ pub(super) fn router(queries: Queries) -> Router {
         .route(path::FLOWS, with_filter(Query::Flows, FLOW_FILTERS))
         .route(path::EVENTS, with_filter(Query::Events, EVENT_FILTERS))
         .route(path::TRACE, with_filter(Query::Trace, "client, service"))
+        .route(path::SESSIONS, with_filter(Query::Sessions, "service"))
         .route(path::RELOAD, reload)
         .route(path::ACCEPT, with_body(Query::Accept))
         .route(path::FORGET, with_body(Query::Forget))

@@ -1,6 +1,4 @@
-//! Decides whether a connection is quiet: the server spoke last, everything is acknowledged, and
-//! some time has passed (docs/design/0056). Each data path knows different facts, so each has its
-//! own type.
+//! Finds out how long a connection has been quiet: no bytes are on their way in either direction.
 
 use std::time::Duration;
 
@@ -10,6 +8,16 @@ const LARGE_ANSWER: u32 = 32 << 10;
 /// Within this time, a server with bytes for a full window sends a window probe. The client's answer
 /// to the probe shows the zero window.
 const WINDOW_PROBE_TIME: Duration = Duration::from_secs(1);
+
+/// The state of a connection that has no bytes on their way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Silence {
+    /// Time since the last bytes.
+    pub time: Duration,
+    /// True if it is certain that the server spoke last. Otherwise, it may be working on a request, or
+    /// the last request needs no answer, as MySQL's for closing a statement.
+    pub is_answered: bool,
+}
 
 /// What the kernel program has stored about a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,43 +43,21 @@ pub struct FlowWatch {
 }
 
 impl FlowWatch {
-    /// Adds the next sample. Returns true if the connection has been quiet for `quiet_time`.
-    pub fn update(&mut self, sample: FlowSample, quiet_time: Duration) -> bool {
+    /// Adds the next sample. Returns `None` if bytes may be on their way.
+    pub fn update(&mut self, sample: FlowSample) -> Option<Silence> {
         if let Some(previous) = self.previous.replace(sample)
             && previous.server_expects != sample.server_expects
         {
             self.answer_start = Some(previous.client_expects);
         }
         let is_small = |start| sample.client_expects.wrapping_sub(start) < LARGE_ANSWER;
-        let silence = match self.answer_start.is_some_and(is_small) {
-            true => quiet_time,
-            false => quiet_time.max(WINDOW_PROBE_TIME),
-        };
-        sample.server_spoke_last && !sample.client_spoke_last && sample.server_silence >= silence
+        let is_delivered =
+            self.answer_start.is_some_and(is_small) || sample.server_silence >= WINDOW_PROBE_TIME;
+        (is_delivered && sample.server_spoke_last != sample.client_spoke_last).then_some(Silence {
+            time: sample.server_silence,
+            is_answered: sample.server_spoke_last,
+        })
     }
-}
-
-/// What the proxy, or the socket of a client on this host, knows about a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SocketSample {
-    /// True if the server has sent bytes, and it is certain that the client has sent none since.
-    pub server_spoke_last: bool,
-    /// True if a socket has bytes that are not read or not acknowledged.
-    pub has_queued_bytes: bool,
-    /// Time since the server's last bytes.
-    pub server_silence: Duration,
-}
-
-impl SocketSample {
-    /// Returns true if the connection has been quiet for `quiet_time`.
-    pub fn is_quiet(self, quiet_time: Duration) -> bool {
-        self.server_spoke_last && !self.has_queued_bytes && self.server_silence >= quiet_time
-    }
-}
-
-/// Returns the time between two samples of a connection.
-pub fn sample_interval(quiet_time: Duration) -> Duration {
-    (quiet_time / 5).clamp(Duration::from_millis(2), Duration::from_millis(100))
 }
 
 #[cfg(test)]
@@ -97,7 +83,8 @@ mod tests {
         let mut watch = FlowWatch::default();
         let results = samples
             .iter()
-            .map(|&sample| watch.update(sample, quiet_time));
+            .map(|&sample| watch.update(sample))
+            .map(|silence| silence.is_some_and(|it| it.is_answered && it.time >= quiet_time));
         results.fold(false, |_, is_quiet| is_quiet)
     }
 
@@ -144,18 +131,13 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_is_quiet_if_the_server_spoke_last_and_all_queues_are_empty() {
-        let is_quiet = |server_spoke_last, has_queued_bytes, server_silence| {
-            let sample = SocketSample {
-                server_spoke_last,
-                has_queued_bytes,
-                server_silence,
-            };
-            sample.is_quiet(QUIET_TIME)
+    fn an_acknowledged_request_is_a_silence_without_an_answer() {
+        let sample = FlowSample {
+            client_spoke_last: true,
+            server_spoke_last: false,
+            ..answered(9, 0, LONG)
         };
-        assert!(is_quiet(true, false, QUIET_TIME));
-        assert!(!is_quiet(true, false, QUIET_TIME / 2));
-        assert!(!is_quiet(true, true, LONG));
-        assert!(!is_quiet(false, false, LONG));
+        let silence = FlowWatch::default().update(sample).unwrap();
+        assert_eq!((silence.time, silence.is_answered), (LONG, false));
     }
 }

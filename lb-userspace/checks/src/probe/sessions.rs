@@ -1,0 +1,220 @@
+//! Asks a server which of its sessions are idle.
+//!
+//! The question has a connection of its own, so that a long list delays no health check.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lb_config::{CheckKind, Origin, Pool, Regex, Server, SessionState, Snat};
+use lb_engine::Outcome;
+use lb_engine::sessions::{SessionAnswer, SessionList};
+use lb_host::process::panics::catch_panic;
+use serde_json::Value as Json;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+use super::connect::SourcePorts;
+use super::database::{Database, Response};
+use super::peer::{Peer, PoolCredentials};
+
+/// Room for about 50,000 sessions of Redis.
+const ANSWER_MAX: usize = 16 << 20;
+/// The shortest time between two questions. MariaDB only updates its list of transactions if no client
+/// has read it for 0.1 s.
+const PAUSE: Duration = Duration::from_millis(120);
+/// The pause is also this many times as long as the last question, which limits the server's load.
+const PAUSE_FACTOR: u32 = 4;
+/// The pause after an error, which the server may log.
+const ERROR_PAUSE: Duration = Duration::from_secs(2);
+
+/// Asks one server, one question at a time.
+#[derive(Debug)]
+pub struct SessionAsker {
+    peer: Peer,
+    database: Database,
+    queries: Vec<String>,
+    states: BTreeMap<SessionState, Regex>,
+    timeout: Duration,
+    /// The last answer, and the earliest time for the next question.
+    last: Mutex<Option<(SessionAnswer, Instant)>>,
+}
+
+impl SessionAsker {
+    /// Prepares questions to the server of `pool` that gets its clients at `address`.
+    ///
+    /// # Errors
+    /// Why the servers of the pool cannot be asked.
+    pub fn new(pool: &Pool, address: SocketAddr, snat: &Snat) -> Result<Self, &'static str> {
+        let check = pool.session_question()?;
+        let servers = pool.servers.iter();
+        let known = servers.filter(|server| server.address.ip() == address.ip());
+        let known = known.min_by_key(|server| server.address != address);
+        // A server that has left the pool keeps its sessions until the end of its drain.
+        let removed = || Server {
+            origin: Origin::Discovered,
+            ..Server::new(address.ip().to_string().into(), address, None, None)
+        };
+        let server = Server {
+            address,
+            check_address: address,
+            ..known.cloned().unwrap_or_else(removed)
+        };
+        let pool = Pool {
+            check,
+            ..pool.clone()
+        };
+        let ports = SourcePorts::outside(&snat.ports);
+        let peer = PoolCredentials::new(&pool).to_server(&pool, &server, ports);
+        let database = Database::with_answer_limit(&pool.check, &peer, ANSWER_MAX);
+        let (Some(database), CheckKind::Query { query, .. }, Some(sessions)) =
+            (database, pool.check.kind, pool.sessions)
+        else {
+            return Err("the question has no queries");
+        };
+        Ok(Self {
+            peer,
+            database,
+            queries: query,
+            states: sessions.states,
+            timeout: pool.check.timeout,
+            last: Mutex::default(),
+        })
+    }
+
+    /// Returns the answer to a question that is sent after this call, or a recent failure. Callers that
+    /// wait at the same time share one question.
+    pub async fn ask(&self) -> SessionAnswer {
+        let called = Instant::now();
+        let mut last = self.last.lock().await;
+        if let Some((answer, next)) = &*last {
+            let list = answer.list.as_ref();
+            if list.map_or(called < *next, |list| list.asked >= called.into_std()) {
+                return answer.clone();
+            }
+            sleep_until(*next).await;
+        }
+        let started = Instant::now();
+        let result = catch_panic(async { Ok(self.ask_once().await) }).await;
+        let (answer, pause) = match result.unwrap_or_else(|why| Err((Outcome::InvalidAnswer, why)))
+        {
+            Ok(answer) => (
+                answer,
+                (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE, ERROR_PAUSE),
+            ),
+            Err((outcome, why)) => {
+                let (list, problem) = (None, Some(why));
+                let pause = if outcome.is_timeout() {
+                    PAUSE
+                } else {
+                    ERROR_PAUSE
+                };
+                (SessionAnswer { list, problem }, pause)
+            }
+        };
+        *last = Some((answer.clone(), Instant::now() + pause));
+        answer
+    }
+
+    /// Closes the connection if no question has been due for this time. A drain can last for hours after
+    /// its last client, and an open session would delay the shutdown of the server.
+    pub fn disconnect_if_unused(&self, time: Duration) {
+        if let Ok(last) = self.last.try_lock()
+            && last
+                .as_ref()
+                .is_some_and(|(_, next)| next.elapsed() >= time)
+        {
+            self.database.disconnect();
+        }
+    }
+
+    /// Asks at once.
+    ///
+    /// # Errors
+    /// Why there is no list.
+    pub async fn ask_once(&self) -> Result<SessionAnswer, (Outcome, String)> {
+        let recognized = self.peer.recognize().await;
+        recognized.map_err(|report| (report.outcome, report.detail))?;
+        let asked = Instant::now();
+        let response = self.database.list(&self.queries, asked + self.timeout);
+        let response = response.await?;
+        // A skipped query may have been the one that finds the locks.
+        if let Some(denied) = response.warnings.first() {
+            let why = denied.split_once(": ").map_or(&**denied, |(_, why)| why);
+            return Err((Outcome::LoginRejected, why.to_owned()));
+        }
+        let problem = response.rows().find_map(|row| row.get("problem")?.as_str());
+        let list = SessionList::new(asked.into_std(), self.sessions(&response), response.port);
+        Ok(SessionAnswer {
+            list: Some(Arc::new(list)),
+            problem: problem.map(|problem| self.peer.excerpt(problem)),
+        })
+    }
+
+    /// Returns the client and the state in each row of SQL, and in each line of Redis.
+    fn sessions<'a>(
+        &'a self,
+        response: &'a Response,
+    ) -> impl Iterator<Item = (&'a str, SessionState)> {
+        let rows = response.rows().filter_map(|row| {
+            let word = row.get("state").and_then(Json::as_str);
+            let state = SessionState::ALL
+                .iter()
+                .find(|state| Some(state.word()) == word);
+            Some((row.get("client")?.as_str()?, state.copied()))
+        });
+        let lines = response.replies().flat_map(str::lines).filter_map(|line| {
+            let client = line
+                .split(' ')
+                .find_map(|field| field.strip_prefix("addr="))?;
+            let mut states = self.states.iter().rev();
+            let state = states.find(|(_, regex)| regex.is_match(line.as_bytes()));
+            Some((client, state.map(|(&state, _)| state)))
+        });
+        let sessions = rows.chain(lines);
+        sessions.map(|(client, state)| (client, state.unwrap_or(SessionState::Unknown)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use SessionState::{Idle, Statement, Subscription, Transaction, Unknown};
+    use lb_config::Config;
+
+    use super::*;
+    use crate::probe::database::QueryResult;
+
+    #[test]
+    fn the_lines_of_redis_have_their_states() {
+        let file = "pool.p = { system = 'redis', server = '10.0.0.1' }
+            service.s = { listen = '10.0.0.9:1', pool = 'p', route = 'leader' }";
+        let config = Config::parse(file).unwrap();
+        let pool = &config.pools["p"];
+        let asker = SessionAsker::new(pool, pool.servers[0].address, &config.snat).unwrap();
+        for (flags, counts, command, expected) in [
+            ("N", "sub=0 psub=0 multi=-1 watch=0", "get", Idle),
+            ("N", "sub=0 psub=0 multi=-1 watch=2", "get", Transaction),
+            ("N", "sub=0 psub=0 multi=-1", "get", Unknown),
+            ("N", "sub=0 psub=0 multi=-1", "exec", Idle),
+            ("N", "sub=0 psub=0 multi=-1", "watch", Transaction),
+            ("d", "sub=0 psub=0 multi=-1", "get", Transaction),
+            ("x", "sub=0 psub=0 multi=0 watch=0", "multi", Transaction),
+            ("b", "sub=0 psub=0 multi=-1 watch=0", "brpop", Statement),
+            ("P", "sub=0 psub=1 multi=-1 watch=0", "ping", Subscription),
+            ("t", "sub=0 psub=0 multi=-1 watch=0", "get", Subscription),
+        ] {
+            let line = format!(
+                "id=3 addr=10.0.0.5:7 laddr=10.0.0.1:6379 name=watch=0 flags={flags} {counts} \
+                 qbuf=0 multi-mem=0 cmd={command} user=default\n"
+            );
+            let reply = [("reply".to_owned(), line.clone().into())].into_iter();
+            let response = Response {
+                results: vec![QueryResult::Fields(reply.collect())],
+                ..Response::default()
+            };
+            let sessions = Vec::from_iter(asker.sessions(&response));
+            assert_eq!(sessions, [("10.0.0.5:7", expected)], "{line}");
+        }
+    }
+}

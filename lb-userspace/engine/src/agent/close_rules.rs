@@ -1,0 +1,84 @@
+//! Gives each draining target the rule by which its connections are closed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use lb_api::BusySessions;
+use lb_common::tables::target::TargetId;
+use lb_config::QuietTime;
+
+use crate::action::Action;
+use crate::agent::{Agent, COMMAND_WAIT};
+use crate::sessions::{CloseRule, Question};
+
+/// The state of [`Agent::update_close_rules`].
+#[derive(Clone, Debug, Default)]
+pub(super) struct CloseRules {
+    /// The content of the last [`Action::CloseSessions`].
+    rules: Arc<BTreeMap<TargetId, CloseRule>>,
+    /// True if a drain waits for the commands of other balancers.
+    pub(super) is_postponed: bool,
+}
+
+impl Agent {
+    /// Adds an action if the targets or their rules have changed.
+    pub(super) fn update_close_rules(&mut self, now: Instant, actions: &mut Vec<Action>) {
+        let rules = (self.draining.ending())
+            .filter_map(|(id, deadline)| Some((id, self.close_rule(id, deadline)?)));
+        let mut rules: BTreeMap<_, _> = rules.collect();
+        let state = &mut self.close_rules;
+        state.is_postponed =
+            !rules.is_empty() && self.config.peers.is_some() && now < self.started + COMMAND_WAIT;
+        if state.is_postponed {
+            rules.clear();
+        }
+        if rules != *state.rules {
+            state.rules = Arc::new(rules.clone());
+            actions.push(Action::CloseSessions(rules));
+        }
+    }
+
+    /// Returns the rule for the connections of a target that are reset at `deadline`, or never.
+    pub fn close_rule(&self, id: TargetId, deadline: Option<Instant>) -> Option<CloseRule> {
+        CloseRule::new(self.quiet_time(id)?, self.question(id).ok(), deadline)
+    }
+
+    fn quiet_time(&self, id: TargetId) -> Option<QuietTime> {
+        let service = self.installed.targets.get(&id)?.service;
+        Some(match self.service_by_id(service) {
+            Some((service, _)) => service.quiet_time,
+            None => self.service_records.get(&service)?.quiet_time,
+        })
+    }
+
+    /// Returns the question for the sessions of a target, or why there is none.
+    pub(super) fn question(&self, id: TargetId) -> Result<Question, &'static str> {
+        let found = self.installed.targets.get(&id).and_then(|target| {
+            let name = match self.service_by_id(target.service) {
+                Some((service, _)) => &service.pool,
+                None => self.service_records.get(&target.service)?.pool.as_ref()?,
+            };
+            Some((target, self.config.pools.get(name)?))
+        });
+        let (target, pool) = found.ok_or("the pool was removed")?;
+        pool.session_question()?;
+        Ok(Question {
+            pool: pool.name.clone(),
+            server: target.server,
+            sees_client: pool.send_proxy.is_some(),
+        })
+    }
+
+    /// Returns what is known about the sessions of a target without an answer of its server.
+    pub fn unasked_sessions(&self, id: TargetId) -> BusySessions {
+        let problem = match self.question(id) {
+            Ok(_) if self.quiet_time(id) == Some(QuietTime::Off) => Some("quiet_time is \"0s\""),
+            question => question.err(),
+        };
+        BusySessions {
+            problem: problem.map(str::to_owned),
+            ..BusySessions::default()
+        }
+    }
+}

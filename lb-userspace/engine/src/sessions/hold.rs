@@ -1,0 +1,128 @@
+//! When `lb pause --drain` holds new connections. While it does, each closed client waits for the last
+//! busy session. So it first lets long work finish, and holds for a few seconds at most.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+/// The longest time for which new connections wait for open ones.
+const HOLD_TIME: Duration = Duration::from_secs(5);
+/// Work that has lasted this long may outlast a hold.
+const LONG_WORK: Duration = Duration::from_secs(1);
+
+/// How long to hold new connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hold {
+    /// Resume the service if connections are still open after this time, and try again later.
+    AtMost(Duration),
+    /// Until the deadline has reset the last connection.
+    ToDeadline,
+}
+
+/// Follows the work of a service until the deadline of its drain.
+#[derive(Clone, Debug)]
+pub struct HoldPlan {
+    deadline: Instant,
+    /// When the work of each client counts as long. `None` before the first list.
+    long_from: Option<BTreeMap<SocketAddr, Instant>>,
+    not_before: Instant,
+    failures: u32,
+}
+
+impl HoldPlan {
+    /// Returns the plan for a drain that begins `now`.
+    pub const fn new(now: Instant, deadline: Instant) -> Self {
+        Self {
+            deadline,
+            long_from: None,
+            not_before: now,
+            failures: 0,
+        }
+    }
+
+    /// Records the clients whose connections cannot be closed now. Returns `None` if the service must
+    /// keep serving.
+    pub fn update(&mut self, now: Instant, clients: &[SocketAddr]) -> Option<Hold> {
+        // The age of the work in the first list is unknown.
+        let long_from = |client: &SocketAddr| match &self.long_from {
+            Some(known) => known.get(client).copied().unwrap_or(now + LONG_WORK),
+            None => now,
+        };
+        let work = BTreeMap::from_iter(clients.iter().map(|client| (*client, long_from(client))));
+        let has_long_work = work.values().any(|&from| from <= now);
+        self.long_from = Some(work);
+        let left = self.deadline.saturating_duration_since(now);
+        if left <= HOLD_TIME {
+            return Some(Hold::ToDeadline);
+        }
+        // The clients need a moment between a failed hold and the last one.
+        let time = left.saturating_sub(HOLD_TIME + LONG_WORK).min(HOLD_TIME);
+        (!has_long_work && now >= self.not_before && time >= LONG_WORK)
+            .then_some(Hold::AtMost(time))
+    }
+
+    /// Records that connections have outlasted a hold. The time until the next one doubles.
+    pub fn record_failure(&mut self, now: Instant) {
+        self.not_before = now + HOLD_TIME * (1 << self.failures.min(16));
+        (self.failures, self.long_from) = (self.failures + 1, None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STEP: Duration = Duration::from_millis(200);
+
+    /// Returns the start and the end of each hold, in steps. `clients` has the busy ports at each step.
+    /// All holds fail.
+    fn holds(deadline: u32, clients: impl Fn(u32) -> Vec<u16>) -> Vec<(u32, u32)> {
+        let (start, mut step, mut holds) = (Instant::now(), 0, Vec::new());
+        let mut plan = HoldPlan::new(start, start + STEP * deadline);
+        loop {
+            let ports = clients(step).into_iter();
+            let clients = Vec::from_iter(ports.map(|port| SocketAddr::from(([10, 0, 0, 1], port))));
+            match plan.update(start + STEP * step, &clients) {
+                None => step += 1,
+                Some(Hold::AtMost(time)) => {
+                    let end = step + time.div_duration_f64(STEP).round() as u32;
+                    holds.push((std::mem::replace(&mut step, end), end));
+                    plan.record_failure(start + STEP * step);
+                }
+                Some(Hold::ToDeadline) => return [holds, vec![(step, deadline)]].concat(),
+            }
+        }
+    }
+
+    #[test]
+    fn work_that_never_ends_only_stops_the_others_for_the_last_seconds() {
+        assert_eq!(holds(75, |_| vec![1]), [(50, 75)]);
+        assert_eq!(holds(10, |_| vec![1]), [(0, 10)]);
+    }
+
+    #[test]
+    fn the_hold_begins_when_the_long_work_has_ended() {
+        assert_eq!(holds(300, |_| vec![])[0].0, 0);
+        let short_and_long = |step: u32| match step {
+            ..30 => vec![1, 100 + step as u16 / 2],
+            _ => vec![100 + step as u16 / 2],
+        };
+        assert_eq!(holds(300, short_and_long)[0], (30, 55));
+    }
+
+    #[test]
+    fn failed_holds_are_short_and_become_rare() {
+        for deadline in 1..400 {
+            let holds = holds(deadline, |_| vec![]);
+            assert!(
+                holds.iter().all(|(start, end)| end - start <= 25),
+                "{holds:?}"
+            );
+            assert!(
+                holds.windows(2).all(|pair| pair[1].0 >= pair[0].1 + 5),
+                "{holds:?}"
+            );
+        }
+        assert_eq!(holds(3000, |_| vec![]).len(), 8);
+    }
+}

@@ -1,0 +1,95 @@
+//! Answers `GET /v1/sessions`: the connections of a service that a drain would not close now.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lb_api::{OpenWork, SessionQuery};
+use lb_checks::probe::sessions::SessionAsker;
+use lb_config::find_listeners;
+use lb_engine::sessions::{CloseRule, Silence};
+use lb_kernel::flows::{Connection, ConnectionFilter, ConnectionState};
+
+use crate::agent::run::MainLoop;
+use crate::operator::admin::{QueryError, Reply};
+
+impl MainLoop {
+    /// Answers in another task.
+    pub(super) fn list_open_work(&mut self, query: &SessionQuery, reply: Reply<OpenWork>) {
+        let agent = self.engine.agent().clone();
+        let listeners = match find_listeners(agent.config(), &query.service) {
+            Ok(listeners) => listeners,
+            Err(why) => return drop(reply.send(Err(QueryError::NotFound(why)))),
+        };
+        let mut work = OpenWork::default();
+        let services = agent.config().services.values();
+        let services = services.filter(|it| listeners.contains(&it.name.without_address()));
+        let addresses = Vec::from_iter(services.map(|service| {
+            work.drain_timeout_ms = service.drain_timeout.as_millis() as u64;
+            work.paused |= service.pause.is_some();
+            service.listen
+        }));
+        let targets = agent.installed().targets.iter();
+        let targets = targets.filter(|(_, target)| addresses.contains(&target.listen));
+        let targets = BTreeMap::from_iter(targets.map(|(&id, _)| {
+            let rule = agent.close_rule(id, None);
+            let asker = rule.as_ref().and_then(|rule| self.asker(rule));
+            (id, (rule, asker, agent.unasked_sessions(id)))
+        }));
+        let filter = ConnectionFilter {
+            targets: Some(targets.keys().copied().collect()),
+            ..ConnectionFilter::ALL
+        };
+        let reader = Arc::clone(&self.paths.reader);
+        tokio::spawn(async move {
+            let mut connections = match reader.list(filter).await {
+                Ok(list) => list.connections,
+                Err(error) => {
+                    let why = format!("cannot read the connection table: {error}");
+                    return drop(reply.send(Err(QueryError::Failed(why))));
+                }
+            };
+            connections.retain(|it| it.state.is_open() || it.state == ConnectionState::Replicated);
+            for (id, (rule, asker, unasked)) in targets {
+                let own = Vec::from_iter(connections.extract_if(.., |it| it.target == id));
+                if !own.is_empty() {
+                    work.sessions.merge(unasked);
+                    add_open_work(&mut work, &own, rule, asker).await;
+                }
+            }
+            drop(reply.send(Ok(work)));
+        });
+    }
+}
+
+/// Adds those `connections` of one target that its `rule` would not close.
+async fn add_open_work(
+    work: &mut OpenWork,
+    connections: &[Connection],
+    rule: Option<CloseRule>,
+    asker: Option<Arc<SessionAsker>>,
+) {
+    let answer = match asker {
+        Some(asker) => Some(asker.ask().await),
+        None => None,
+    };
+    let list = answer.as_ref().and_then(|answer| answer.list.as_deref());
+    // This closes nothing, so the times of the two lists need not fit each other.
+    let now = list.map_or_else(Instant::now, |list| list.asked);
+    for connection in connections {
+        let addresses = [connection.client, connection.snat];
+        let silence = Silence {
+            time: Duration::from_millis(connection.idle_ms),
+            is_answered: true,
+        };
+        let permits = |rule: &CloseRule| rule.permits(now, answer.as_ref(), addresses, silence);
+        if !rule.as_ref().is_some_and(permits) {
+            work.clients.push(connection.client);
+            if let Some((rule, list)) = rule.as_ref().zip(list) {
+                work.sessions.count(rule.state_in(list, addresses));
+            }
+        }
+    }
+    let problem = answer.and_then(|answer| answer.problem);
+    work.sessions.problem = work.sessions.problem.take().or(problem);
+}

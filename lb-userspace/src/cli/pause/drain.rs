@@ -1,0 +1,137 @@
+//! Waits for the drain of a pause. Long work first finishes while the service still serves, so that it
+//! does not stop all other clients.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use lb_api::{DrainingTarget, OpenWork, PauseRequest, PauseResponse, path};
+use lb_config::ServiceName;
+use lb_engine::sessions::{Hold, HoldPlan};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use super::Pause;
+use crate::cli::change::POLL_INTERVAL;
+use crate::cli::client::RequestError;
+use crate::cli::scope::Progress;
+use crate::cli::{Failure, client};
+
+/// Time between two looks at the open connections during the pause. Clients wait this much longer.
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The agent's response to a request.
+type Response = Result<Vec<u8>, RequestError>;
+
+/// The pause that this process has begun.
+pub(super) struct Paused {
+    /// A time before the request.
+    pub(super) since: Instant,
+    /// The listeners of the service.
+    pub(super) services: Vec<ServiceName>,
+}
+
+/// A pause on its way to a service without connections.
+pub(super) struct Drain<'a> {
+    pub(super) arguments: &'a Pause,
+    /// Sleeps. Its error ends the wait.
+    pub(super) sleep: &'a dyn Fn(Duration) -> Result<(), Failure>,
+    /// Prints the response to the first pause, or returns its error.
+    pub(super) report: &'a mut dyn FnMut(Response) -> Result<(), Failure>,
+    /// `None` while the service is not paused. An error leaves a pause in force.
+    pub(super) paused: Option<Paused>,
+}
+
+impl Drain<'_> {
+    /// Pauses the service. With `--drain`, returns when it has no connection left.
+    pub(super) fn run(&mut self) -> Result<(), Failure> {
+        let (started, mut progress) = (Instant::now(), Progress::new());
+        // An earlier release has no such list. A pause that already runs must not be interrupted.
+        let work = self.arguments.drain.then(|| self.open_work().ok());
+        let Some(mut work) = work.flatten().filter(|work| !work.paused) else {
+            self.pause(None, true)?;
+            return self.wait_for_connections(None, &mut progress).map(drop);
+        };
+        let drain_timeout = Duration::from_millis(work.drain_timeout_ms);
+        let deadline =
+            started + lb_config::Pause::drain_time(drain_timeout, self.arguments.timeout);
+        let (mut plan, mut is_first) = (HoldPlan::new(started, deadline), true);
+        loop {
+            if let Some(hold) = plan.update(Instant::now(), &work.clients) {
+                let left = deadline.saturating_duration_since(Instant::now());
+                self.pause(Some(left), std::mem::take(&mut is_first))?;
+                let limit = match hold {
+                    Hold::AtMost(time) => Some(time),
+                    Hold::ToDeadline => None,
+                };
+                if self.wait_for_connections(limit, &mut progress)? {
+                    return Ok(());
+                }
+                client::post(
+                    self.socket(),
+                    path::RESUME,
+                    &self.arguments.resume_request(),
+                )?;
+                self.paused = None;
+                plan.record_failure(Instant::now());
+            }
+            progress.show(&work.sessions, work.clients.len() as u64);
+            (self.sleep)(POLL_INTERVAL)?;
+            work = self.open_work()?;
+        }
+    }
+
+    fn socket(&self) -> &Path {
+        &self.arguments.connection.socket
+    }
+
+    fn open_work(&self) -> Result<OpenWork, Failure> {
+        let service = utf8_percent_encode(self.arguments.service.as_str(), NON_ALPHANUMERIC);
+        let path = format!("{}?service={service}", path::SESSIONS);
+        Ok(client::fetch(self.socket(), &path)?)
+    }
+
+    fn pause(&mut self, drain: Option<Duration>, is_first: bool) -> Result<(), Failure> {
+        let request = PauseRequest {
+            drain_ms: drain.map(|time| time.as_millis() as u64),
+            ..self.arguments.request()
+        };
+        let since = Instant::now();
+        let response = client::post(self.socket(), path::PAUSE, &request);
+        if let Ok(body) = &response {
+            let PauseResponse { services, .. } = client::parse(body)?;
+            self.paused = Some(Paused { since, services });
+        }
+        match is_first {
+            true => (self.report)(response),
+            false => Ok(response.map(drop)?),
+        }
+    }
+
+    /// Returns true when no connection is left, or false after `limit`. Does not renew the pause,
+    /// because that would postpone the end of the drain.
+    fn wait_for_connections(
+        &self,
+        limit: Option<Duration>,
+        progress: &mut Progress,
+    ) -> Result<bool, Failure> {
+        let Pause { scope, timeout, .. } = self.arguments;
+        (self.sleep)(Duration::ZERO)?;
+        let Some(Paused { since, services }) =
+            self.paused.as_ref().filter(|_| self.arguments.drain)
+        else {
+            return Ok(true);
+        };
+        let is_own = |target: &DrainingTarget| services.contains(&target.service.without_address());
+        loop {
+            let is_draining = scope.is_draining(self.socket(), is_own, progress)?;
+            // An expired pause has no drain either, but new connections.
+            if since.elapsed() >= *timeout {
+                let problems = vec!["the pause has expired before its drain has ended".to_owned()];
+                return Err(Failure::DuringPause { problems });
+            }
+            if !is_draining || limit.is_some_and(|limit| since.elapsed() >= limit) {
+                return Ok(!is_draining);
+            }
+            (self.sleep)(HOLD_POLL_INTERVAL)?;
+        }
+    }
+}
