@@ -1,4 +1,4 @@
-"""A client of `bench failover --pools`: SQLAlchemy, psycopg_pool or redis-py.
+"""A client of `bench failover --pools`: SQLAlchemy, psycopg_pool or redis-py, some with longer work.
 
 The arguments and the output are described in src/failover/pools/client.rs.
 """
@@ -13,8 +13,16 @@ from concurrent.futures import ThreadPoolExecutor
 library, host, port, work, settings, name = sys.argv[1:]
 SIZE, RATE = 4, 20
 is_tuned, writes = settings == "recommended", work == "write"
-URL = f"://postgres@{host}:{port}/postgres?sslmode=disable&gssencmode=disable"
+TLS = "require" if library == "TLS" else "disable"
+URL = f"://postgres@{host}:{port}/postgres?sslmode={TLS}&gssencmode=disable"
 SQL = "insert into requests values (%s, %s)" if writes else "select %s::text, %s::int"
+
+
+def work_time(number):
+    """Returns how long the client or the server is silent within a request."""
+    if number % 100 == 50:
+        return 2
+    return random.uniform(0.1, 0.3) if number % 4 == 0 else 0
 
 
 def open_sqlalchemy():
@@ -39,8 +47,19 @@ def open_psycopg_pool():
     def send(number):
         with pool.connection() as connection:
             connection.execute(SQL, (name, number))
+            if library != "psycopg_pool":
+                time.sleep(work_time(number))
 
-    return send
+    def send_with_lock(number):
+        with pool.connection() as connection:
+            key = (os.getpid(), number)
+            connection.execute("select pg_advisory_lock(%s, %s)", key)
+            connection.execute(SQL, (name, number))
+            connection.commit()
+            time.sleep(work_time(number))
+            assert connection.execute("select pg_advisory_unlock(%s, %s)", key).fetchone()[0]
+
+    return send_with_lock if library == "lock" else send
 
 
 def open_redis():
@@ -48,7 +67,15 @@ def open_redis():
 
     options = {"socket_connect_timeout": 60} if is_tuned else {}
     client = redis.Redis(host, int(port), **options)
-    return lambda number: client.rpush("requests", f"{name} {number}")
+
+    def send(number):
+        wait = work_time(number) if library == "pipeline" else 0
+        if wait:
+            client.pipeline(transaction=False).rpush("requests", f"{name} {number}").blpop("none", wait).execute()
+        else:
+            client.rpush("requests", f"{name} {number}")
+
+    return send
 
 
 def report(number, due):
@@ -60,7 +87,7 @@ def report(number, due):
     os.write(1, f"request {number} {(time.monotonic() - due) * 1000:.0f} {outcome}\n".encode())
 
 
-send = {"SQLAlchemy": open_sqlalchemy, "psycopg_pool": open_psycopg_pool, "redis-py": open_redis}[library]()
+send = {"SQLAlchemy": open_sqlalchemy, "redis-py": open_redis, "pipeline": open_redis}.get(library, open_psycopg_pool)()
 workers = ThreadPoolExecutor(SIZE)
 due = time.monotonic()
 for number in itertools.count():

@@ -48,7 +48,10 @@ pub struct Options {
     /// Only for --pools: use the libraries' defaults instead of the settings in the manual.
     #[arg(long, requires = "pools")]
     pub default_settings: bool,
-    /// Only for --pools: the `quiet_time` of lb, for a machine that stalls the clients.
+    /// Only for --pools: lb cannot ask the servers which sessions are idle.
+    #[arg(long, requires = "pools")]
+    pub without_login: bool,
+    /// Only for --pools: the `quiet_time` of lb.
     #[arg(long, value_name = "MILLISECONDS", requires = "pools")]
     pub quiet_time: Option<u32>,
     /// Build nothing, and run the programs `bench`, `lb` and `raft-node` from this directory.

@@ -14,6 +14,7 @@ use lb_lab::lab::{Lab, Process, address};
 
 use super::{Work, output_of};
 use crate::failover::patroni::cluster::{self, API_PORT, NODES, third_host, third_namespace};
+use crate::options::Options;
 
 /// The port of both balancers.
 pub(super) const PORT: u16 = 5000;
@@ -52,9 +53,11 @@ pub(super) struct Balancers {
 }
 
 impl Balancers {
-    pub(super) fn start(lab: &Lab, work: Work, quiet_ms: Option<u32>) -> Result<Self> {
-        let quiet_time = quiet_ms.map(|time| format!("quiet_time = '{time}ms'"));
-        let toml = lb_toml(work) + &quiet_time.unwrap_or_default();
+    pub(super) fn start(lab: &Lab, work: Work, options: &Options) -> Result<Self> {
+        let quiet_time = options
+            .quiet_time
+            .map(|time| format!("quiet_time = '{time}ms'"));
+        let toml = lb_toml(work, !options.without_login) + &quiet_time.unwrap_or_default();
         let mut lb = Balancer::with_configuration(lab, &toml)?;
         lb.start_process()?;
         let run = lab.run_directory();
@@ -92,20 +95,44 @@ impl Balancers {
         of_lb == names && of_haproxy.eq(&names)
     }
 
-    /// Runs a switchover within `lb pause --drain`. HAProxy has no such command.
-    pub(super) fn pause_for(&self, lab: &Lab, switchover: &[String]) -> Result<()> {
+    /// Runs a switchover within `lb pause --drain`. Just before it, HAProxy leaves new connections in its
+    /// listen queue, and ends those of the primary `id`.
+    pub(super) fn pause_for(&self, lab: &Lab, id: usize, switchover: &[String]) -> Result<()> {
+        const HOLD_AND_RUN: &str = "import os, socket, sys
+with socket.socket(socket.AF_UNIX) as admin:
+    admin.connect(sys.argv[1]); admin.sendall(sys.argv[2].encode()); admin.makefile().read()
+os.execvp(sys.argv[3], sys.argv[3:])";
+        let hold =
+            format!("set maxconn frontend {NAME} 0; shutdown sessions server {NAME}/n{id}\n");
         let mut command = Command::new(binaries::find("lb")?);
         command.env("LB_SOCKET", self.lb.socket());
-        command.args(["pause", NAME, "--drain", "--"]);
+        command.args([
+            "pause",
+            NAME,
+            "--drain",
+            "--",
+            "python3",
+            "-c",
+            HOLD_AND_RUN,
+        ]);
+        command.arg(&self.haproxy_socket).arg(hold);
         output_of(lab, command.args(switchover)).map(drop)
     }
 
+    /// Ends what [`Self::pause_for`] has begun in HAProxy, which must know the new primary by now.
+    pub(super) fn admit_to_haproxy(&self) -> Result<()> {
+        self.ask_haproxy(&format!("set maxconn frontend {NAME} 200"))
+            .map(drop)
+    }
+
     /// Drains a node in both balancers, and returns when `lb` has no connection left. HAProxy would
-    /// keep the connections of a pool for any time.
+    /// keep the connections of a pool for any time, so they are then ended.
     pub(super) fn drain(&self, id: usize) -> Result<()> {
-        self.ask_haproxy(&format!("set server {NAME}/n{id} state drain"))?;
         let server = format!("{NAME}/n{id}");
-        self.lb.lb(&["drain", &server, "--wait"]).map(drop)
+        self.ask_haproxy(&format!("set server {server} state drain"))?;
+        self.lb.lb(&["drain", &server, "--wait"])?;
+        self.ask_haproxy(&format!("shutdown sessions server {server}"))
+            .map(drop)
     }
 
     pub(super) fn end_drain(&self, id: usize) -> Result<()> {
@@ -123,7 +150,12 @@ impl Balancers {
 }
 
 /// Returns the configuration of `lb`. All timing comes from the system.
-fn lb_toml(work: Work) -> String {
+fn lb_toml(work: Work, can_ask: bool) -> String {
+    let sessions = match (can_ask, work) {
+        (false, _) => "sessions = false",
+        (true, Work::RedisSwitchover) => "",
+        (true, _) => "sessions.login.user = 'postgres'",
+    };
     let (system, route) = match work {
         Work::PatroniSwitchover => ("patroni", "leader"),
         Work::RedisSwitchover => ("redis", "leader"),
@@ -132,7 +164,7 @@ fn lb_toml(work: Work) -> String {
     let servers =
         NODES.map(|id| format!("{{ name = 'n{id}', address = '{}' }}", address::node(id)));
     format!(
-        "[pool.{NAME}]\nsystem = '{system}'\nserver = [{}]\n\
+        "[pool.{NAME}]\nsystem = '{system}'\n{sessions}\nserver = [{}]\n\
          [service.{NAME}]\nlisten = '{}:{PORT}'\npool = '{NAME}'\nroute = '{route}'\n",
         servers.join(", "),
         address::VIP

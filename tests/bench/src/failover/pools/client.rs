@@ -19,7 +19,7 @@ use super::Work;
 use super::balancers::{PORT, Way};
 use crate::failover::compared_balancer::new_lines;
 
-/// A client library.
+/// A client library, or a kind of longer work with one of them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Library {
     pub(super) name: &'static str,
@@ -46,8 +46,15 @@ impl Library {
         Self::new("psycopg_pool", PYTHON),
         Self::new("node-postgres", NODE),
         Self::new("Go", &["./client-go"]),
+        Self::new("transactions", PYTHON),
+        Self::new("lock", PYTHON),
+        Self::new("TLS", PYTHON),
     ];
-    pub(super) const REDIS: &[Self] = &[Self::new("ioredis", NODE), Self::new("redis-py", PYTHON)];
+    pub(super) const REDIS: &[Self] = &[
+        Self::new("ioredis", NODE),
+        Self::new("redis-py", PYTHON),
+        Self::new("pipeline", PYTHON),
+    ];
 
     const fn new(name: &'static str, program: &'static [&'static str]) -> Self {
         Self { name, program }

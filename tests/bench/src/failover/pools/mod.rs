@@ -63,7 +63,7 @@ pub fn run(works: &[Work], options: &Options, out: &Path) -> Result<Vec<Row>> {
     let rounds = options.rounds.unwrap_or(if options.quick { 1 } else { 10 });
     let mut rows = Vec::new();
     for &work in works {
-        let mut testbed = Testbed::start(work, options.quiet_time)?;
+        let mut testbed = Testbed::start(work, options)?;
         let measured = testbed.measure(&clients, options.default_settings, rounds);
         if interrupted() {
             break;
@@ -95,7 +95,7 @@ struct Testbed {
 }
 
 impl Testbed {
-    fn start(work: Work, quiet_ms: Option<u32>) -> Result<Self> {
+    fn start(work: Work, options: &Options) -> Result<Self> {
         // The clients and the servers have connection tracking, which each FIN of `lb` must pass.
         let spec = Spec::for_test(NODES.len()).clients(2);
         let lab = Lab::new(&spec.without_peer_program())?;
@@ -108,7 +108,7 @@ impl Testbed {
         Ok(Self {
             work,
             clients: Vec::new(),
-            balancers: Balancers::start(&lab, work, quiet_ms)?,
+            balancers: Balancers::start(&lab, work, options)?,
             servers,
             lab,
         })
@@ -125,6 +125,7 @@ impl Testbed {
             Work::RedisSwitchover => Library::REDIS,
             Work::PatroniSwitchover | Work::ReplicaRestart => {
                 postgresql::create_table(&self.lab, primary)?;
+                postgresql::enable_tls(&self.lab)?;
                 Library::POSTGRESQL
             }
         };
@@ -156,7 +157,7 @@ impl Testbed {
     /// Returns the new primary.
     fn switch_over(&mut self, old: usize) -> Result<usize> {
         let command = self.servers.switchover_command(&self.lab);
-        self.balancers.pause_for(&self.lab, &command)?;
+        self.balancers.pause_for(&self.lab, old, &command)?;
         let new = self.settle()?;
         ensure!(new != old, "n{old} still leads after the switchover");
         Ok(new)
@@ -183,6 +184,7 @@ impl Testbed {
             nodes.retain(|&id| (id == primary) == testbed.work.writes());
             testbed.balancers.use_only(&nodes).then_some(primary)
         })?;
+        self.balancers.admit_to_haproxy()?;
         let ends: Vec<u64> = self.clients.iter().map(|it| it.tally.end()).collect();
         self.wait("the clients", |testbed| {
             let mut clients = testbed.clients.iter().zip(&ends);

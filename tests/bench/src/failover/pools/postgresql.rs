@@ -7,7 +7,7 @@ use lb_lab::lab::{Lab, address};
 
 use super::{Servers, output_of};
 use crate::failover::patroni::api;
-use crate::failover::patroni::cluster::{Cluster, settings_file};
+use crate::failover::patroni::cluster::{Cluster, NODES, settings_file};
 
 /// Runs a statement on a node. Returns the rows, with spaces between the columns.
 fn query(lab: &Lab, id: usize, statement: &str) -> Result<String> {
@@ -24,6 +24,26 @@ pub(super) fn create_table(lab: &Lab, primary: usize) -> Result<()> {
         "create table requests (client text, number int)",
     )
     .map(drop)
+}
+
+/// Lets all servers offer TLS.
+pub(super) fn enable_tls(lab: &Lab) -> Result<()> {
+    let file = lab.data_directory().join("server.pem");
+    let script = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes \
+                  -subj /CN=db -keyout \"$0\" -out \"$0\" && chown postgres \"$0\" && chmod 600 \"$0\"";
+    output_of(lab, Command::new("sh").args(["-c", script]).arg(&file))?;
+    let file = format!("'{}'", file.display());
+    for id in NODES {
+        for (key, value) in [
+            ("ssl_cert_file", &*file),
+            ("ssl_key_file", &file),
+            ("ssl", "on"),
+        ] {
+            query(lab, id, &format!("alter system set {key} = {value}"))?;
+        }
+        query(lab, id, "select pg_reload_conf()")?;
+    }
+    Ok(())
 }
 
 impl Servers for Cluster {
