@@ -194,6 +194,7 @@ mod tests {
         let asker = SessionAsker::new(pool, pool.servers[0].address, &config.snat).unwrap();
         for (flags, counts, command, expected) in [
             ("N", "sub=0 psub=0 multi=-1 watch=0", "get", Idle),
+            ("N", "sub=0 psub=0 multi=0 watch=0", "exec", Idle),
             ("N", "sub=0 psub=0 multi=-1 watch=2", "get", Transaction),
             ("N", "sub=0 psub=0 multi=-1", "get", Unknown),
             ("N", "sub=0 psub=0 multi=-1", "exec", Idle),
