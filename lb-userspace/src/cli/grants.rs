@@ -74,7 +74,7 @@ pub(super) async fn find_problem(pool: &Pool, server: SocketAddr) -> Option<Stri
 /// Returns the text for the result of [`find_problem`].
 pub(super) fn explain(problem: &str, grant: &str) -> String {
     format!(
-        "drains cannot fully tell idle sessions from busy ones: {problem}. They need:\n\n{grant}"
+        "drains cannot fully tell idle sessions from busy ones: {problem}. On the server, run:\n\n{grant}"
     )
 }
 

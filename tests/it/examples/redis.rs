@@ -150,6 +150,10 @@ impl Client {
                 let mut strings = Vec::new();
                 for _ in 0..count.parse::<usize>()? {
                     let length = self.line()?;
+                    if let Some(number) = length.strip_prefix(':') {
+                        strings.push(number.to_owned());
+                        continue;
+                    }
                     let length = length.strip_prefix('$').context("not a list of strings")?;
                     strings.extend(self.string(length)?);
                 }

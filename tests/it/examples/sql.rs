@@ -59,6 +59,14 @@ impl Database {
 
     /// Runs statements as the administrator of a node, through its Unix socket.
     pub fn administer(self, lab: &Lab, id: usize, statements: &str) -> Result<String> {
+        // For this statement, MariaDB reads its option file again, and no longer as root.
+        if statements.contains("INSTALL SONAME") {
+            let examples = std::fs::read_dir(lab.run_directory())?.flatten();
+            for example in examples.filter(|it| it.path().join("my.cnf").exists()) {
+                let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+                std::fs::set_permissions(example.path(), mode)?;
+            }
+        }
         let directory = lab.data_directory().join(format!("n{id}"));
         let mut command = self.program();
         if self == Self::Postgresql {

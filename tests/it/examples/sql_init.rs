@@ -83,14 +83,14 @@ impl Cluster<'_> {
     /// Runs the statements in the findings, and adds their line to `pg_hba.conf`.
     fn follow(&self, findings: &str) {
         let other_database = match self.database {
-            Database::Mariadb => "MySQL:",
-            Database::Mysql | Database::Postgresql => "MariaDB:",
+            Database::Mariadb => "MySQL",
+            Database::Mysql | Database::Postgresql => "MariaDB",
         };
         let (mut statements, mut is_skipped) = (String::new(), false);
         let mut rules = Vec::new();
         for line in findings.lines().map(str::trim) {
             if line.ends_with(':') {
-                is_skipped = line == other_database;
+                is_skipped = line.starts_with(other_database);
             } else if line.ends_with(';') && !is_skipped {
                 statements += &line.replace("'PASSWORD'", &format!("'{PASSWORD}'"));
             } else if line.starts_with("host  ") {

@@ -82,6 +82,46 @@ fn a_replica_on_its_own_timeline_stops_no_writes_and_gets_no_reads() {
     assert_eq!((test.writer(), test.targets(READ)), (Some(1), vec![2]));
 }
 
+/// Checks a server once a second. Returns the second in which `id` is reset.
+fn second_of_reset(
+    test: &mut TestAgent,
+    id: TargetId,
+    number: u8,
+    response: Response,
+) -> Option<u64> {
+    (0..60).find(|_| {
+        let mut event = checked(test.now, number, response);
+        if let (Timeout, Event::Checked { report, .. }) = (response, &mut event) {
+            report.outcome = crate::event::Outcome::AnswerTimeout;
+        }
+        let mut actions = test.handle(event);
+        actions.extend(test.wait(Duration::from_secs(1)));
+        reset_targets(&actions).contains(&id)
+    })
+}
+
+#[test]
+fn a_replica_that_hangs_keeps_its_readers_as_long_as_with_haproxy() {
+    for (response, expected) in [(Timeout, 24..30), (Refused, 0..5)] {
+        let mut config = config_with(Evidence::Lock);
+        (config.services.values_mut()).for_each(|service| service.on_down = None);
+        let mut test = TestAgent::with_leader(config);
+        let id = test.id(READ, 2);
+        let second = second_of_reset(&mut test, id, 2, response).unwrap();
+        assert!(expected.contains(&second), "{response:?}: {second}");
+    }
+}
+
+#[test]
+fn a_daemon_without_a_role_resets_no_writer_but_a_replica_does() {
+    let mut config = config_with(Evidence::Lock);
+    (config.services.values_mut()).for_each(|service| service.on_down = None);
+    let mut test = TestAgent::with_leader(config);
+    let id = test.id(WRITE, 1);
+    assert_eq!(second_of_reset(&mut test, id, 1, NoRole(None)), None);
+    assert_eq!(second_of_reset(&mut test, id, 1, Replica(Some(5))), Some(0));
+}
+
 /// Returns an agent in which n3 is a backup server, and claims a higher term beside n1.
 fn during_drill() -> TestAgent {
     let mut config = config_with(Evidence::Lock);
