@@ -60,6 +60,11 @@ impl Reservations {
         }
     }
 
+    /// Returns true if a connection to this service has a reservation.
+    pub fn has_any(&self, service: ReservedIndex) -> bool {
+        self.counts.contains_key(&service)
+    }
+
     /// Returns the counts that have changed since the last call.
     pub fn take_changes(&mut self) -> BTreeMap<ReservedIndex, u32> {
         std::mem::take(&mut self.changes)

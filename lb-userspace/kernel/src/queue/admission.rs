@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use aya::maps::{Array, MapData};
 use aya::programs::ProgramFd;
 use lb_common::tables::queue::{Admission, AdmissionTarget, ReservedIndex};
+use lb_common::tables::service::ServiceId;
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::verdict::Reason;
 use lb_engine::queue::{Attempt, Connection, Reservations, Stage, TimestampChange, WaitingPacket};
@@ -70,6 +71,11 @@ impl AdmissionProgram {
             |connection| !matches!(flows.stage(connection), Stage::Unanswered | Stage::Answered);
         self.reservations.release_ended(Instant::now(), is_counted);
         Ok(())
+    }
+
+    pub(super) fn has_reservations(&self, service: ServiceId) -> bool {
+        self.reservations
+            .has_any(ReservedIndex::of_service(service))
     }
 
     /// Releases the reservation of an admitted connection that is back in the queue.

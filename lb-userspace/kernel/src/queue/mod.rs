@@ -187,6 +187,11 @@ impl PacketAdmitter {
         self.check(result.unwrap_or(Ok(())));
     }
 
+    /// Returns true if admitted connections to this service are not counted as open yet.
+    pub fn has_reservations(&self, service: ServiceId) -> bool {
+        (self.program.as_ref()).is_some_and(|program| program.has_reservations(service))
+    }
+
     /// Releases the reservation of an admitted connection that is back in the queue.
     pub fn release(&mut self, connection: Connection) {
         if let Some(program) = &mut self.program {

@@ -313,6 +313,14 @@ impl Admitter for Paths {
         timestamp: TimestampChange,
     ) -> Attempt {
         let log = Some(&self.reader).filter(|_| self.logs_connections && !waited.is_zero());
+        // The proxy's policy does not see reservations, so it would take their places.
+        if self.clients.is_waiting(packet.connection)
+            && let Some(packets) = &self.packets
+            && let Some(id) = (self.clients.policy()).limited_service(packet.connection.service)
+            && packets.has_reservations(id)
+        {
+            return Attempt::Full;
+        }
         let Some(packets) = self.packets.as_mut().filter(|_| !packet.is_proxied()) else {
             return self.clients.admit(packet.connection, waited, log);
         };

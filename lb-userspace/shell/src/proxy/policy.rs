@@ -260,6 +260,17 @@ impl Policy {
         Some(id)
     }
 
+    /// Returns the ID of the service at `listen`, if the configuration limits its connections.
+    pub fn limited_service(&self, listen: SocketAddr) -> Option<ServiceId> {
+        let tables = self.tables();
+        let service = tables.installed.services.get(&listen)?;
+        let mut targets = tables.installed.targets.values();
+        let is_limited = service.settings.max_connections.is_some()
+            || tables.limits.max_connections.is_some()
+            || targets.any(|it| it.service == service.id && it.max_connections.is_some());
+        is_limited.then_some(service.id)
+    }
+
     /// Returns true if connections to the service at `listen` can wait.
     pub(super) fn has_queue(&self, listen: SocketAddr) -> bool {
         let service = self.tables().service_at(listen);

@@ -222,6 +222,11 @@ impl WaitingClients {
         attempt
     }
 
+    /// Returns true if the proxy has this connection, and it needs a server.
+    pub fn is_waiting(&self, connection: Connection) -> bool {
+        (self.waiters.get(&connection)).is_some_and(|waiter| waiter.reply.is_some())
+    }
+
     /// Rejects a connection.
     pub fn reject(&mut self, connection: Connection) {
         if let Some(waiter) = self.waiters.get_mut(&connection) {
