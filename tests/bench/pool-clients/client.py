@@ -11,7 +11,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 library, host, port, work, settings, name = sys.argv[1:]
-SIZE, RATE = 4, 20
+# Longer work must fit into one connection, or the last one of a draining pool is never idle.
+SIZE, RATE = 4, 5 if library in ("transactions", "lock", "TLS", "pipeline") else 20
 is_tuned, writes = settings == "recommended", work == "write"
 TLS = "require" if library == "TLS" else "disable"
 URL = f"://postgres@{host}:{port}/postgres?sslmode={TLS}&gssencmode=disable"

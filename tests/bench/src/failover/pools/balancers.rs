@@ -95,15 +95,15 @@ impl Balancers {
         of_lb == names && of_haproxy.eq(&names)
     }
 
-    /// Runs a switchover within `lb pause --drain`. Just before it, HAProxy leaves new connections in its
-    /// listen queue, and ends those of the primary `id`.
+    /// Runs a switchover within `lb pause --drain`. Just before it, HAProxy drains the primary `id`, and
+    /// ends its sessions. `set maxconn frontend` could hold new connections, but it crashes HAProxy 2.6.
     pub(super) fn pause_for(&self, lab: &Lab, id: usize, switchover: &[String]) -> Result<()> {
         const HOLD_AND_RUN: &str = "import os, socket, sys
 with socket.socket(socket.AF_UNIX) as admin:
     admin.connect(sys.argv[1]); admin.sendall(sys.argv[2].encode()); admin.makefile().read()
 os.execvp(sys.argv[3], sys.argv[3:])";
-        let hold =
-            format!("set maxconn frontend {NAME} 0; shutdown sessions server {NAME}/n{id}\n");
+        let server = format!("{NAME}/n{id}");
+        let hold = format!("set server {server} state drain; shutdown sessions server {server}\n");
         let mut command = Command::new(binaries::find("lb")?);
         command.env("LB_SOCKET", self.lb.socket());
         command.args([
@@ -120,8 +120,8 @@ os.execvp(sys.argv[3], sys.argv[3:])";
     }
 
     /// Ends what [`Self::pause_for`] has begun in HAProxy, which must know the new primary by now.
-    pub(super) fn admit_to_haproxy(&self) -> Result<()> {
-        self.ask_haproxy(&format!("set maxconn frontend {NAME} 200"))
+    pub(super) fn end_haproxy_drain(&self, id: usize) -> Result<()> {
+        self.ask_haproxy(&format!("set server {NAME}/n{id} state ready"))
             .map(drop)
     }
 

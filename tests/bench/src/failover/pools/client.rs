@@ -97,13 +97,14 @@ impl Tally {
             .map_or(0, |(last, _)| last + 1)
     }
 
-    /// Returns true if all requests before the last one have finished, and the last `count` requests
-    /// have succeeded and have at least the number `start`.
+    /// Returns true if the `count` requests before the first unfinished one have succeeded, and have
+    /// at least the number `start`.
     pub(super) fn has_recovered(&self, start: u64, count: u64) -> bool {
-        let end = self.end();
-        end >= start + count
-            && self.requests.len() as u64 == end
-            && self.requests.range(end - count..).all(|(_, &is_ok)| is_ok)
+        let finished = (0..).zip(self.requests.keys());
+        let end = finished
+            .take_while(|&(index, &number)| index == number)
+            .count() as u64;
+        end >= start + count && (self.requests.range(end - count..end)).all(|(_, &is_ok)| is_ok)
     }
 
     /// Returns how many acknowledged writes are missing in `stored`, and how many writes are in it
@@ -187,7 +188,7 @@ mod tests {
         let lines =
             "request 0 1 ok\nwarning\nrequest 2 70 failed no leader\ncrash x\nrequest 3 1 ok";
         lines.lines().for_each(|line| tally.add(line));
-        assert!(!tally.has_recovered(0, 1));
+        assert!(tally.has_recovered(0, 1) && !tally.has_recovered(1, 1));
         tally.add("request 1 9 ok");
         assert!(tally.has_recovered(3, 1));
         assert!(!tally.has_recovered(0, 2) && !tally.has_recovered(4, 1));

@@ -159,6 +159,8 @@ impl Testbed {
         let command = self.servers.switchover_command(&self.lab);
         self.balancers.pause_for(&self.lab, old, &command)?;
         let new = self.settle()?;
+        self.balancers.end_haproxy_drain(old)?;
+        self.settle()?;
         ensure!(new != old, "n{old} still leads after the switchover");
         Ok(new)
     }
@@ -184,7 +186,6 @@ impl Testbed {
             nodes.retain(|&id| (id == primary) == testbed.work.writes());
             testbed.balancers.use_only(&nodes).then_some(primary)
         })?;
-        self.balancers.admit_to_haproxy()?;
         let ends: Vec<u64> = self.clients.iter().map(|it| it.tally.end()).collect();
         self.wait("the clients", |testbed| {
             let mut clients = testbed.clients.iter().zip(&ends);
