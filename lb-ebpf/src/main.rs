@@ -108,7 +108,11 @@ pub fn lb_trace_v6(context: XdpContext) -> u32 {
 #[classifier]
 #[inline(always)]
 pub fn lb_tc(context: TcContext) -> i32 {
-    pipeline::steer(&mut TcPacket::new(context))
+    let mut packet = TcPacket::new(context);
+    match packet.take_delivered_mark() {
+        true => TC_ACT_UNSPEC,
+        false => pipeline::steer(&mut packet),
+    }
 }
 
 /// Processes replies of servers on this host, at TC egress.
@@ -132,11 +136,14 @@ pub fn lb_egress(context: TcContext) -> i32 {
     unsafe { bpf_redirect(ifindex, flags.into()) as i32 }
 }
 
-/// Reports and drops the SYNs that reach the listener of a service, behind the host's firewall.
+/// Gives each SYN that reaches the listener of a service to the kernel path or to the proxy. Returns
+/// the number of bytes to keep.
 #[socket_filter]
 pub fn lb_listener(context: SkBuffContext) -> i64 {
-    firewall::note_delivery(context.skb.skb);
-    0
+    match firewall::is_for_listener(context.skb.skb) {
+        true => i64::from(context.len()),
+        false => 0,
+    }
 }
 
 /// Reports the SYNs for which the host looks up a listener.

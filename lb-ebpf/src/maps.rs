@@ -3,6 +3,8 @@
 //! Sizes are upper limits or defaults. The agent sets the sizes of the large maps from its
 //! configuration, before it loads the program.
 
+use core::mem::ManuallyDrop;
+
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::LpmTrie;
 use aya_ebpf::maps::{Array, HashMap, LruHashMap, PerCpuArray, RingBuf};
@@ -102,8 +104,6 @@ family_maps! {
     /// The ports of fragmented packets. An entry is only needed until the last fragment arrives.
     fragments, FRAGMENTS: LruHashMap<FragmentKey<A>, [u16; 2]> =
         LruHashMap::with_max_entries(1 << 10, 0);
-    /// One packet context for each CPU, because it is too large for the stack.
-    contexts, CONTEXTS: PerCpuArray<PacketContext<A>> = PerCpuArray::with_max_entries(1, 0);
     /// The context for replicated connections. It is separate, because packets can interrupt the
     /// program that adds them.
     replicated, REPLICATED: PerCpuArray<PacketContext<A>> = PerCpuArray::with_max_entries(1, 0);
@@ -114,6 +114,36 @@ family_maps! {
     /// This host and its proxy.
     host, HOST: Array<Host<A>> = Array::with_max_entries(1, 0);
 }
+
+/// A variable of one CPU. All share a map, because a program can only refer to 64 maps. They are no
+/// fields of one element, because the compiler may add an offset before the test for null, which the
+/// verifier rejects.
+#[repr(C)]
+pub union CpuVariable {
+    context: ManuallyDrop<PacketContext<Ipv6>>,
+    budget: Budget,
+}
+
+impl CpuVariable {
+    /// The indexes of the packet contexts, which are too large for the stack.
+    pub const CONTEXT_V4: u32 = 0;
+    pub const CONTEXT_V6: u32 = 1;
+    /// A `u32` that is nonzero while the program itself looks up a socket.
+    pub const IS_LOOKING_UP: u32 = 2;
+    /// The first of the budgets, one for each urgency of events.
+    pub const BUDGETS: u32 = 3;
+
+    /// Returns the variable with this index, which has the type `T`. It begins as zeros.
+    #[inline(always)]
+    pub fn get<T>(index: u32) -> Option<*mut T> {
+        const { assert!(size_of::<T>() <= size_of::<Self>()) };
+        CPU_STATE.get_ptr_mut(index).map(<*mut Self>::cast)
+    }
+}
+
+#[map]
+static CPU_STATE: PerCpuArray<CpuVariable> =
+    PerCpuArray::with_max_entries(CpuVariable::BUDGETS + Urgency::COUNT, 0);
 
 /// The features that the tables may need. No program reads this map: it is for the next agent.
 #[map]
@@ -189,6 +219,19 @@ pub static TARGET_RESETS: PerCpuArray<u64> = PerCpuArray::with_max_entries(Targe
 /// share this map, because a program can only refer to 64 maps.
 #[map]
 pub static JUDGED_SYNS: LruHashMap<FlowKey<Ipv6>, JudgedSyn> = LruHashMap::with_max_entries(16, 0);
+/// The services for which the proxy steps in. The agent sets the size.
+#[map]
+pub static FALLBACKS: HashMap<Listener<Ipv6>, u8> = HashMap::with_max_entries(1, NO_PREALLOC);
+/// Why a SYN that arrives on a NIC has no entry in JUDGED_SYNS. The agent sets the size.
+#[map]
+pub static NIC_DETOURS: HashMap<u32, u8> = HashMap::with_max_entries(1, NO_PREALLOC);
+/// 1 for the host's null routes, and 0 for the ordinary routes inside of them.
+#[map]
+pub static NULL_ROUTES: LpmTrie<Ipv6, u8> = LpmTrie::with_max_entries(1 << 17, NO_PREALLOC);
+/// The keys of closed connections that the host's connection tracking should forget. The agent sets
+/// the size.
+#[map]
+pub static CLOSED: RingBuf = RingBuf::with_byte_size(1, 0);
 /// Events for the agent: [`lb_common::tables::event::Event`].
 #[map]
 pub static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 18, 0);
@@ -226,6 +269,3 @@ pub static ENDED: RingBuf = RingBuf::with_byte_size(ENDED_BYTES, 0);
 /// Numbers of written and lost entries in ENDED.
 #[map]
 pub static LINES: PerCpuArray<LogCounters> = PerCpuArray::with_max_entries(1, 0);
-/// The budget of each urgency of events.
-#[map]
-pub static BUDGETS: PerCpuArray<Budget> = PerCpuArray::with_max_entries(Urgency::COUNT, 0);

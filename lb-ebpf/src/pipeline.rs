@@ -16,6 +16,7 @@ use lb_common::tables::SharedTables as _;
 use lb_common::tables::verdict::{Reason, Verdict};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_common::wire::eth::EthernetHeader;
+use lb_common::wire::tcp::Flags;
 
 use crate::packet::Hook;
 use crate::policy::Policy;
@@ -83,6 +84,14 @@ where
     if log::tracks_connections() && !P::follows_xdp() {
         count_bytes::<A, P>(packet);
     }
+    if firewall::is_obeyed()
+        && !P::follows_xdp()
+        && let Some((_, headers)) = packet.headers::<A>()
+        && headers.tcp.flags.intersects(Flags::FIN | Flags::RST)
+    {
+        report_close::<A, P>(packet);
+    }
+
     let result = fast_path_or_parse::<A, P>(packet);
     if result > HAS_VERDICT {
         return result;
@@ -145,7 +154,8 @@ fn ask_firewall<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
     let Some(is_copy) = packet.take_copy_mark() else {
         return pass_uncounted(packet);
     };
-    let reason = match judge(&Maps, &context.segment, is_copy) {
+    let reason = match judge(&Maps, &context.segment, is_copy, context.now) {
+        Judgment::Proxied => return pass_uncounted(packet),
         Judgment::Accepted => return NEEDS_POLICY,
         Judgment::AskHost => {
             packet.queue_copy();
@@ -159,6 +169,32 @@ fn ask_firewall<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
     report::count_event(&verdict);
     A::send_event();
     finish(packet, packet.length(), &PacketResult::not_sent(verdict))
+}
+
+#[inline(never)]
+fn report_close<A: AddressFamily, P: Packet>(packet: &mut P) -> bool {
+    // After this call, the compiler must read the packet's bounds from its context again. Otherwise,
+    // it passes them as 32-bit arguments, which the verifier rejects.
+    let Some(context) = Maps::context::<A>() else {
+        return false;
+    };
+    let Some((_, headers)) = packet.headers::<A>() else {
+        return false;
+    };
+    context.segment.key = headers.key();
+    firewall::report_close(&context.segment.key)
+}
+
+/// Passes a packet of an unknown connection to the host if it belongs to a socket: one of the proxy,
+/// or of the program that had the port before. Returns true in that case.
+#[inline(never)]
+fn leave_to_host<A: AddressFamily, P: Hook>(packet: &P, context: &mut PacketContext<A>) -> bool {
+    let key = &context.segment.key;
+    let is_of_host = packet.has_connection(key) || firewall::is_proxied(key);
+    if is_of_host {
+        context.verdict = Verdict::without_service(Reason::NotOurs);
+    }
+    is_of_host
 }
 
 /// Runs the full policy, if the `result` of [`fast_path_or_parse`] asks for it or the packet is an
@@ -176,8 +212,13 @@ where
     if result == NEEDS_POLICY || is_refusal {
         steer::steer(&mut Policy::<A>(PhantomData));
     }
+    let is_of_host = !has_only_segments::<P>()
+        && result == NEEDS_POLICY
+        && (Maps::context::<A>().filter(|context| context.is_unknown()))
+            .is_some_and(|context| leave_to_host::<A, P>(packet, context));
     if has_peer()
         && result == NEEDS_POLICY
+        && !is_of_host
         && let Some(context) = Maps::context::<A>().filter(|context| context.may_be_relayed())
     {
         relay::<A, P>(packet, context);

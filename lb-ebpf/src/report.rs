@@ -4,14 +4,14 @@ pub mod queue;
 
 use lb_common::policy::steer::PacketContext;
 use lb_common::tables::counters::{Traffic, service_verdict_index, target_traffic_index};
-use lb_common::tables::event::{Event, Urgency};
+use lb_common::tables::event::{Budget, Event, Urgency};
 use lb_common::tables::flow::{Direction, FlowKey};
 use lb_common::tables::verdict::{PacketAction, Reason, Verdict};
 use lb_common::wire::addr::{Address, Ipv6};
 use lb_common::wire::eth::EthernetHeader;
 
 use crate::maps::{
-    BUDGETS, EVENTS, SERVICE_VERDICTS, TARGET_COUNTERS, TARGET_RESETS, TARGET_TRAFFIC, VERDICTS,
+    CpuVariable, EVENTS, SERVICE_VERDICTS, TARGET_COUNTERS, TARGET_RESETS, TARGET_TRAFFIC, VERDICTS,
 };
 use crate::{admission, kernel};
 
@@ -135,7 +135,8 @@ pub fn send_event<A: Address>(context: &PacketContext<A>) -> Option<()> {
 #[inline(always)]
 pub fn spend_budget(urgency: Urgency) -> Option<()> {
     // SAFETY: the element belongs to this CPU, and programs on one CPU do not interrupt each other.
-    let budget = unsafe { &mut *BUDGETS.get_ptr_mut(urgency as u32)? };
+    let budget: &mut Budget =
+        unsafe { &mut *CpuVariable::get(CpuVariable::BUDGETS + urgency as u32)? };
     *budget = budget.spend(urgency, kernel::now())?;
     Some(())
 }

@@ -40,8 +40,8 @@ use crate::flows::{self, FlowRef, Flows, HalfOpenFlows, Table};
 use crate::global::{from_words, global, global_with_key};
 use crate::log::{self, LogEntry, RecordRef};
 use crate::maps::{
-    ADDRESSES, DELIVERIES, FamilyMaps, GENERATIONS, IPV4, IPV6, LINK_MTUS, LOAD, MAC_CACHE, MACS,
-    NEXT_PEERS, PEER_MACS, SENDERS, SERVICE_LOAD, SLOTS, TIMEOUTS, TURNS, WAITING,
+    ADDRESSES, CpuVariable, DELIVERIES, FamilyMaps, GENERATIONS, IPV4, IPV6, LINK_MTUS, LOAD,
+    MAC_CACHE, MACS, NEXT_PEERS, PEER_MACS, SENDERS, SERVICE_LOAD, SLOTS, TIMEOUTS, TURNS, WAITING,
 };
 use crate::{admission, kernel, reap, replicate, report};
 
@@ -78,12 +78,13 @@ impl Maps {
     pub fn context<'a, A: AddressFamily>() -> Option<&'a mut PacketContext<A>> {
         // Programs on one CPU do not interrupt each other, and no function keeps its reference
         // while another one gets it. The kernel initializes the element with zeros.
-        A::MAPS
-            .contexts
-            .get_ptr_mut(0)
-            // SAFETY: the element exists as long as the map, has no other reference, and belongs to
-            // this CPU. Zeros are a valid context.
-            .map(|context| unsafe { &mut *context })
+        let index = match size_of::<A>() == size_of::<Ipv4>() {
+            true => CpuVariable::CONTEXT_V4,
+            false => CpuVariable::CONTEXT_V6,
+        };
+        // SAFETY: the element exists as long as the map, has no other reference, and belongs to
+        // this CPU. Zeros are a valid context.
+        CpuVariable::get(index).map(|context| unsafe { &mut *context })
     }
 }
 

@@ -38,7 +38,7 @@ fn program(workspace: &Workspace, options: &Options) -> Result<Command> {
         let mut lb = Command::new(optimized::build(workspace)?);
         lb.args(["run", "--config"]).arg(config);
         if let Some(interface) = &options.interface {
-            lb.args(["--interface", interface]);
+            lb.args(["--interface", interface, "--prefer-xdp"]);
         }
         return Ok(lb);
     }

@@ -163,6 +163,15 @@ impl<A: Address> PacketContext<A> {
         )
     }
 
+    /// Returns true if the packet is for a service, but no table has its connection.
+    #[inline(always)]
+    pub fn is_unknown(&self) -> bool {
+        matches!(
+            self.verdict.reason,
+            Reason::UnknownFlow | Reason::StrayReset
+        ) && self.verdict.target == TargetId::NONE
+    }
+
     /// Returns true if the packet has arrived with a tag, or leaves with one.
     #[inline(always)]
     pub const fn has_tag(&self) -> bool {

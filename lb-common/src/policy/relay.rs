@@ -12,7 +12,6 @@ use crate::tables::Tables;
 use crate::tables::flow::Direction;
 use crate::tables::peers::{Tag, sender_index};
 use crate::tables::service::Listener;
-use crate::tables::target::TargetId;
 use crate::tables::verdict::{Reason, Verdict};
 use crate::wire::addr::{Address, Port};
 use crate::wire::tcp::Flags;
@@ -27,7 +26,7 @@ pub fn relay<A: Address, P: Packet, T: Tables<A>>(
 ) -> bool {
     let (segment, verdict) = (&context.segment, &context.verdict);
     let is_from_client = match verdict.reason {
-        Reason::UnknownFlow | Reason::StrayReset if verdict.target == TargetId::NONE => true,
+        _ if context.is_unknown() => true,
         Reason::NotOurs => false,
         // Another balancer may have reused the source port of an old connection.
         Reason::Reply | Reason::CutOff

@@ -151,7 +151,7 @@ assert_layout!(SourceState, 16, u64, u32, u32);
 assert_layout!(Affinity, 12, u32, u32, u32);
 assert_layout!(Event, 44, FlowKey<Ipv6>, u32, u16, u8, u8);
 assert_layout!(Budget, 8, u32, u32);
-assert_layout!(JudgedSyn, 8, u32, u32);
+assert_layout!(JudgedSyn, 8, u32, u8, u8, u16);
 assert_layout!(QueuedFrame, 276, u32, u32, u16, u16, u32, u32, [u32; 64]);
 assert_layout!(RecentSyns, 2212, u32, [QueuedFrame; 8]);
 assert_layouts!(Host, 20, 32, u32, u32, A, u32, u16, u16);

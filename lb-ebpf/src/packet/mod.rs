@@ -8,12 +8,13 @@ use aya_ebpf::programs::{TcContext, XdpContext};
 use lb_common::datapath::{Packet, PacketResult};
 use lb_common::packet::nat::PartialChecksum;
 use lb_common::packet::options_offset;
+use lb_common::tables::flow::FlowKey;
 use lb_common::tables::layout::Pod;
 use lb_common::tables::queue::QueuedFrame;
 use lb_common::wire::addr::Address;
 use lb_common::wire::eth::{EthernetHeader, VlanTag};
 use lb_common::wire::tcp::TcpOptions;
-pub use socket_lookup::has_socket;
+pub use socket_lookup::{has_socket, is_own_lookup};
 pub use tc::TcPacket;
 pub use xdp::XdpPacket;
 
@@ -31,6 +32,8 @@ pub trait Hook: Packet {
     fn pull_headers(&mut self) {}
     /// Copies the frame and its VLAN tag. Returns `None` if the frame is too long.
     fn copy_frame(&self, to: &mut QueuedFrame) -> Option<()>;
+    /// Returns true if the packets with this key belong to a connection of the host's own TCP.
+    fn has_connection<A>(&self, key: &FlowKey<A>) -> bool;
     /// Returns true if this hook only processes the SYNs that XDP passes to it for the firewall.
     #[inline(always)]
     fn follows_xdp() -> bool {

@@ -53,10 +53,51 @@ const IPV6: u64 = 1 << 7;
 /// The mark of a copy, until it is back at the hook. No firewall rule and no route sees it.
 const COPY_MARK: u32 = u32::from_be_bytes(*b"lbfw");
 
+/// The mark of a packet for a server on this host, until it is back at the hook.
+const DELIVERED_MARK: u32 = u32::from_be_bytes(*b"lbin");
+
+/// Nonzero if one of the NICs is a bridge. The agent sets this before it loads the program.
+#[unsafe(no_mangle)]
+static HAS_BRIDGE: u8 = 0;
+
 /// The packet that the program was called for.
 pub type TcPacket = Frame<TcContext>;
 
 impl TcPacket {
+    /// Gives a rewritten packet to the host. With br_netfilter, connection tracking has already seen
+    /// a packet that arrives at a bridge, with its old addresses. If it arrives again, that is forgotten.
+    #[inline(always)]
+    fn deliver(&self) -> i32 {
+        if kernel::setting(&HAS_BRIDGE) == 0 {
+            return TC_ACT_UNSPEC;
+        }
+        // SAFETY: the kernel called us with this context. The helper only stores where the packet
+        // goes after the program has returned.
+        unsafe {
+            (*self.context.skb.skb).mark = DELIVERED_MARK;
+            bpf_redirect(self.ifindex(), BPF_F_INGRESS.into()) as i32
+        }
+    }
+
+    /// Returns true if the packet comes from [`Self::deliver`], and makes it an ordinary packet.
+    #[inline(always)]
+    pub fn take_delivered_mark(&mut self) -> bool {
+        kernel::setting(&HAS_BRIDGE) != 0 && self.take_mark(DELIVERED_MARK)
+    }
+
+    #[inline(always)]
+    fn take_mark(&mut self, mark: u32) -> bool {
+        let skb = self.context.skb.skb;
+        // SAFETY: the context is the one that the kernel called us with.
+        unsafe {
+            let has_mark = (*skb).mark == mark;
+            if has_mark {
+                (*skb).mark = 0;
+            }
+            has_mark
+        }
+    }
+
     /// Makes the first `needed` bytes accessible.
     ///
     /// In a packet from this host, the payload is elsewhere in memory. Copying a part of it to the
@@ -205,15 +246,12 @@ impl Hook for TcPacket {
 
     #[inline(always)]
     fn take_copy_mark(&mut self) -> Option<bool> {
-        let skb = self.context.skb.skb;
-        // SAFETY: the context is the one that the kernel called us with.
-        unsafe {
-            let is_copy = (*skb).mark == COPY_MARK;
-            if is_copy {
-                (*skb).mark = 0;
-            }
-            Some(is_copy)
-        }
+        Some(self.take_mark(COPY_MARK))
+    }
+
+    #[inline(always)]
+    fn has_connection<A>(&self, key: &FlowKey<A>) -> bool {
+        socket_lookup::has_connection(self.context.skb.skb.cast(), key)
     }
 
     #[inline(always)]
@@ -231,7 +269,8 @@ impl Hook for TcPacket {
     #[inline(always)]
     fn return_code(&self, result: &PacketResult) -> i32 {
         match result.verdict.action() {
-            PacketAction::Pass | PacketAction::Deliver => TC_ACT_UNSPEC,
+            PacketAction::Pass => TC_ACT_UNSPEC,
+            PacketAction::Deliver => self.deliver(),
             PacketAction::Transmit | PacketAction::Reset | PacketAction::Notify => {
                 // SAFETY: the helper only stores where the packet goes after the program has
                 // returned.

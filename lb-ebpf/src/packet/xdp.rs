@@ -144,6 +144,11 @@ static KEEP_PARTIAL_CHECKSUMS: u8 = 0;
 
 impl Hook for XdpPacket {
     #[inline(always)]
+    fn has_connection<A>(&self, key: &FlowKey<A>) -> bool {
+        socket_lookup::has_connection(self.context.ctx.cast(), key)
+    }
+
+    #[inline(always)]
     fn partial_checksum(&self) -> PartialChecksum {
         if kernel::setting(&KEEP_PARTIAL_CHECKSUMS) == 0 {
             PartialChecksum::Finish

@@ -93,7 +93,7 @@ async fn read_events(
                 Some(Reason::SynUnanswered | Reason::Redispatched) => ClientFailure::Unanswered,
                 Some(Reason::Firewall) => {
                     let (client, listen) = addresses(&event);
-                    blocked.add(client.ip(), listen);
+                    blocked.add(client, listen);
                     continue;
                 }
                 _ => continue,

@@ -15,6 +15,7 @@ pub mod firewall;
 pub mod flows;
 pub mod link_mtus;
 pub mod load;
+mod mirror;
 pub mod own_macs;
 pub mod peer_tables;
 pub mod queue;

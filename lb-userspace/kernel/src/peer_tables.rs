@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use aya::Pod;
-use aya::maps::{Array, HashMap, MapData, MapError};
+use aya::maps::{Array, MapData, MapError};
 use lb_common::tables::peers::{NextPeer, Tag};
 use lb_common::tables::service::Listener;
 use lb_common::tables::target::TargetId;
 use lb_common::wire::addr::{Ipv4, Ipv6, Mac, Port};
 
 use crate::load::{Datapath, OpenError};
+use crate::mirror::Mirror;
 use crate::tables::Family;
 
 /// The ways to the other balancers.
@@ -22,36 +22,6 @@ pub struct PeerWays {
     pub deliveries: BTreeMap<TargetId, Tag>,
     /// NEXT_PEERS.
     pub next_peers: BTreeMap<u32, NextPeer>,
-}
-
-/// A hash map, and a copy of its content.
-struct Mirror<K, V> {
-    map: HashMap<MapData, K, V>,
-    content: BTreeMap<K, V>,
-}
-
-impl<K: Pod + Ord, V: Pod + PartialEq> Mirror<K, V> {
-    fn open(datapath: &Datapath, name: &'static str) -> Result<Self, OpenError> {
-        let map: HashMap<MapData, K, V> = datapath.reopen_typed_map(name)?;
-        let content = map.iter().flatten().collect();
-        Ok(Self { map, content })
-    }
-
-    fn replace(&mut self, wanted: BTreeMap<K, V>) -> Result<(), MapError> {
-        let unwanted = self
-            .content
-            .extract_if(.., |key, _| !wanted.contains_key(key));
-        for (key, _) in unwanted {
-            self.map.remove(&key)?;
-        }
-        for (key, value) in wanted {
-            if self.content.get(&key) != Some(&value) {
-                self.map.insert(key, value, 0)?;
-                self.content.insert(key, value);
-            }
-        }
-        Ok(())
-    }
 }
 
 /// The maps PEER_MACS, DELIVERIES, NEXT_PEERS and NAT_ENDS.

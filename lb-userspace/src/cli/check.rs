@@ -7,7 +7,7 @@ use lb_api::ReloadResponse;
 use lb_checks::credentials;
 use lb_config::text::printable;
 use lb_config::{Config, LoadError, Problem, explain_io_error};
-use lb_host::network::host_checks::predict_concerns;
+use lb_host::network::host_checks::{predict_concerns, predict_hook_concern};
 use lb_host::network::nics::Nics;
 use lb_host::process::log;
 use lb_import::Warning;
@@ -219,7 +219,8 @@ fn check(
         errors.extend(missing.iter().map(Finding::without_position));
         let nics = runtime.block_on(Nics::read()).unwrap_or_default();
         let addresses = host_network::addresses(&nics, &config.interfaces);
-        let concerns = predict_concerns(&config.clone().expand_wildcards(&addresses), &nics);
+        let mut concerns = predict_concerns(&config.clone().expand_wildcards(&addresses), &nics);
+        concerns.extend(runtime.block_on(predict_hook_concern(&config, &nics)));
         let texts = concerns.iter().map(|it| format!("{} {}", it.what, it.mend));
         warnings.extend(texts.map(Finding::without_position));
     } else {

@@ -43,6 +43,9 @@ pub(super) struct Arguments {
     /// for several
     #[arg(long, value_name = "NAME", value_parser = interface)]
     interface: Vec<String>,
+    /// With hook = "auto", use native XDP wherever the driver has it. The link may go down for seconds
+    #[arg(long)]
+    prefer_xdp: bool,
     /// The bpffs for pinned maps and links. Mounted if necessary
     #[arg(long, value_name = "DIRECTORY", default_value = "/sys/fs/bpf")]
     bpffs: PathBuf,
@@ -125,6 +128,7 @@ pub(super) fn execute(mut arguments: Arguments) -> Result<(), Failure> {
         },
         watch_config: arguments.watch_config,
         interfaces: arguments.interface,
+        prefers_xdp: arguments.prefer_xdp,
         on_stop: arguments.on_stop,
         kubernetes: ApiAccess::from_environment(arguments.service_account),
         resolver: SystemResolver {

@@ -473,6 +473,7 @@ pub fn verified_instructions(object: &[u8]) -> Result<Vec<(String, u32)>> {
     let mut lb = loader
         .override_global("HAS_PEER", &1_u8, true)
         .override_global("OBEYS_FIREWALL", &1_u8, true)
+        .override_global("HAS_BRIDGE", &1_u8, true)
         .load(object)
         .context("cannot load the BPF programs")?;
     let mut names: Vec<String> = lb.programs().map(|(name, _)| name.to_owned()).collect();

@@ -201,9 +201,6 @@ fn a_service_holds_its_port_in_both_data_paths_and_across_restarts() {
         site.connect().unwrap().ping().unwrap();
         assert!(listeners().contains(&address::WRITE.to_string()), "{mode}");
     }
-    // No hook sees this client, so it is refused instead of waiting for the listener.
-    let local = || Echo::connect(([0; 4], 0).into(), address::WRITE.into());
-    assert_eq!(host.enter(local).err(), Some(Failure::Refused));
 
     assert!(site.balancer.terminate().unwrap().success());
     site.connect().unwrap().ping().unwrap();

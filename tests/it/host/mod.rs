@@ -2,14 +2,17 @@
 //! addresses, links and NICs that come and go.
 
 mod clocks;
+mod fallback;
 mod features;
 pub mod filters;
 mod firewall;
+mod judgment;
 mod listeners;
 mod nics;
 mod ordinary_user;
 mod own_cgroup;
 mod pins;
+mod predecessors;
 mod resources;
 mod routes;
 mod settings;

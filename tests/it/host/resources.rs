@@ -182,7 +182,7 @@ fn a_queue_without_file_descriptors_is_reported_until_the_limit_has_the_document
     );
 
     // The number of file descriptors that `lb` reserves according to `docs/reference/cli.md`.
-    set_limit(448);
+    set_limit(480);
     assert!(
         wait_until(WAIT_TIMEOUT, || status().contains("WAITING")),
         "{}",
@@ -284,7 +284,7 @@ fn unresponsive_servers_do_not_use_up_the_file_descriptors() {
     assert!(route_status.unwrap().success());
 
     let log = host.lab.run_directory().join("limited.log");
-    host.start("ulimit -n 256", &log);
+    host.start("ulimit -n 288", &log);
     let serving = |status: &Status| status.targets(WRITE_SERVICE) == ["n1"];
     let timeout = 3 * WAIT_TIMEOUT;
     host.balancer

@@ -93,16 +93,19 @@ fn a_reload_changes_the_mode_of_new_connections() {
     site.wait_for_proxied(1);
     in_kernel.ping().unwrap();
 
-    // The kernel gets the packets of the service again, and does not know the proxied connection.
+    // The kernel gets the packets of the service again, and leaves those of the proxy to the host.
     let mut in_kernel_again = reload(&mut site, "");
-    assert_eq!(proxied.ping(), Err(Failure::Reset));
+    proxied.ping().unwrap();
     in_kernel.ping().unwrap();
 
     let proxied_again = reload(&mut site, PROXY_MODE);
     in_kernel.ping().unwrap();
     in_kernel_again.ping().unwrap();
     // No connection to the old leader may survive, whichever mode it was opened in.
-    change_leader(&mut site, &[in_kernel, in_kernel_again, proxied_again]);
+    change_leader(
+        &mut site,
+        &[in_kernel, in_kernel_again, proxied, proxied_again],
+    );
     site.wait_for_proxied(0);
 }
 

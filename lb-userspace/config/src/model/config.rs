@@ -18,6 +18,9 @@ pub struct Config {
     /// [`Config::needs_default_interfaces`].
     #[serde(rename = "interface")]
     pub interfaces: Vec<String>,
+    /// True if the agent has selected `interfaces`, so the file excludes no interface.
+    #[serde(skip)]
+    pub has_default_interfaces: bool,
     /// The processes on this host that are balanced in `connect()`.
     #[serde(serialize_with = "print::cgroup")]
     pub cgroup: LocalClients,
@@ -61,6 +64,17 @@ impl Config {
     /// Returns true if the kernel program lets the host's firewall judge new connections.
     pub fn obeys_firewall(&self) -> bool {
         self.firewall == Some(Firewall::Obey)
+    }
+
+    /// Returns true if the proxy serves the connections to `service` that the kernel path cannot take.
+    /// Servers that see the client's address may rely on it, so their services must allow this.
+    pub fn has_fallback(&self, service: &Service) -> bool {
+        self.obeys_firewall() && service.proxy_fallback.unwrap_or(service.mode == Mode::Nat)
+    }
+
+    /// Returns true if `service` also has clients behind interfaces without the kernel program.
+    pub fn serves_other_interfaces(&self, service: &Service) -> bool {
+        service.mode == Mode::Proxy || self.has_default_interfaces && self.has_fallback(service)
     }
 
     /// Returns true if only the proxy connects to the servers of the pool. The proxy reaches any

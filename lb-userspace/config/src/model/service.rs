@@ -50,6 +50,8 @@ pub struct Service {
     pub mode: Mode,
     /// How clients on this host reach the servers. Default `connect`.
     pub local_clients: LocalPath,
+    /// See [`Config::has_fallback`](super::Config::has_fallback). `None`: it depends on the mode.
+    pub proxy_fallback: Option<bool>,
     /// Maximum number of open connections. `None`: no limit.
     pub max_connections: Option<u32>,
     /// How new connections are rejected if no server is available. Default `reset`.

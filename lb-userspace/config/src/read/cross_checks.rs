@@ -444,7 +444,9 @@ fn find_incompatible_server(
     let pool_name = &pool.pool.name;
     let servers = pool.pool.servers.iter();
     let has_other_family = |server: &&Server| server.address.is_ipv4() != listen.is_ipv4();
-    if let Some(server) = servers.clone().find(has_other_family) {
+    if let Some(server) = servers.clone().find(has_other_family)
+        && !service.proxies_other_family
+    {
         let (listen_family, server_family) = (family(listen.ip()), family(server.address.ip()));
         let reason = format!(
             "listen: {} is {listen_family}, but server \"{}\" of pool \"{pool_name}\" is {server_family}; use a \

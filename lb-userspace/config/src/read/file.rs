@@ -204,7 +204,8 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let web = web.map(web::read);
     let pools = fields.named_tables("pool").map(read_pools);
     let services = fields.named_tables("service");
-    let mut services = services.map(|tables| read_services(tables, pools.as_ref()));
+    let is_obeyed = firewall == Some(crate::model::Firewall::Obey);
+    let mut services = services.map(|tables| read_services(tables, pools.as_ref(), is_obeyed));
     if hook == Some(Hook::None) {
         report_kernel_features(&mut fields, &cgroup);
         for parsed in services.iter_mut().flat_map(BTreeMap::values_mut) {
@@ -246,6 +247,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let (pools, services) = (pools.into_iter(), services.into_values());
     Some(Config {
         interfaces,
+        has_default_interfaces: false,
         cgroup: parsed.cgroup.clone(),
         hook: hook.unwrap_or_default(),
         firewall,
@@ -313,6 +315,7 @@ fn read_pools(tables: Vec<NamedTable<'_>>) -> BTreeMap<PoolName, ParsedPool> {
 fn read_services(
     tables: Vec<NamedTable<'_>>,
     pools: Option<&BTreeMap<PoolName, ParsedPool>>,
+    obeys_firewall: bool,
 ) -> BTreeMap<ServiceName, ParsedService> {
     let mut listeners_left = listen::PORTS_MAX;
     let services = tables.into_iter().map(|(name, fields)| {
@@ -321,7 +324,14 @@ fn read_services(
         let name = ServiceName::from(name.into_inner());
         (
             name.clone(),
-            service::read(name, span, fields, pools, &mut listeners_left),
+            service::read(
+                name,
+                span,
+                fields,
+                pools,
+                obeys_firewall,
+                &mut listeners_left,
+            ),
         )
     });
     services.collect()

@@ -50,6 +50,8 @@ pub(super) struct ParsedService {
     pub(super) route: Option<Spanned<Route>>,
     pub(super) replica: Option<Spanned<Arc<ReplicaTest>>>,
     pub(super) mode: Mode,
+    /// True if a listener gets the mode `proxy` if a server has another address family.
+    pub(super) proxies_other_family: bool,
     /// The prefixes of `allow`, then those of `deny`, each in the order of the file.
     pub(super) rules: Vec<(Spanned<IpNet>, Access)>,
     pub(super) accept_proxy: Vec<Spanned<IpNet>>,
@@ -63,6 +65,7 @@ pub(super) fn read(
     span: Range<usize>,
     mut fields: Fields<'_>,
     pools: Option<&BTreeMap<PoolName, ParsedPool>>,
+    obeys_firewall: bool,
     listeners_left: &mut usize,
 ) -> ParsedService {
     let any_address = any_address(&fields, pools);
@@ -82,6 +85,8 @@ pub(super) fn read(
     let local_clients = fields
         .read("local_clients", value::word)
         .unwrap_or_default();
+    let proxy_fallback = fields.read("proxy_fallback", value::boolean);
+    let proxies_other_family = obeys_firewall && mode == Mode::Nat && proxy_fallback != Some(false);
     let max_connections = fields.read("max_connections", value::number(MAX_CONNECTIONS_RANGE));
     let on_no_target = fields.read("on_no_target", value::word).unwrap_or_default();
     let on_full = fields.read("on_full", value::word).unwrap_or_default();
@@ -112,6 +117,9 @@ pub(super) fn read(
         let route = *route.as_ref()?.get_ref();
         // Each listener gets a copy of the rules. If there are too many, the file is rejected.
         let rules = rules.iter().take(RULES_MAX / listener_count);
+        let mut servers = parsed_pool.iter().flat_map(|parsed| &parsed.pool.servers);
+        let is_proxied = proxies_other_family
+            && servers.any(|server| server.address.is_ipv4() != listen.is_ipv4());
         Some(Service {
             name: listen::listener_name(&name, index),
             listen,
@@ -125,8 +133,9 @@ pub(super) fn read(
             algorithm,
             affinity,
             failback,
-            mode,
+            mode: if is_proxied { Mode::Proxy } else { mode },
             local_clients,
+            proxy_fallback,
             max_connections,
             on_no_target,
             on_full,
@@ -170,6 +179,7 @@ pub(super) fn read(
         route,
         replica,
         mode,
+        proxies_other_family,
         rules,
         accept_proxy,
     }

@@ -38,7 +38,7 @@ impl BlockedChanges {
                     .values()
                     .any(|service| is_of_family(&service.listen))
             };
-            is_used(new) && !is_used(old)
+            is_used(new) && !is_used(old) && old.hook != Hook::None
         };
         // After an upgrade, the agent may already have more services than `services`.
         let max_services = old.services.len().max(services as usize);
@@ -63,12 +63,12 @@ impl BlockedChanges {
             ),
             ("peers", fixed_by_peers(old) != fixed_by_peers(new)),
             ("snat", old.snat != new.snat),
+            ("the first IPv4 service", is_new_family(SocketAddr::is_ipv4)),
+            ("the first IPv6 service", is_new_family(SocketAddr::is_ipv6)),
         ];
         let table_sizes = |config: &Config| (config.limits.connections, config.limits.half_open);
         let new_tables = [
             ("limits", table_sizes(old) != table_sizes(new)),
-            ("the first IPv4 service", is_new_family(SocketAddr::is_ipv4)),
-            ("the first IPv6 service", is_new_family(SocketAddr::is_ipv6)),
             (
                 "more services than the BPF maps have room for",
                 new.services.len() > max_services,
@@ -151,7 +151,7 @@ mod tests {
         let v6 = file
             .replace("10.0.0.11:80", v6)
             .replace("10.0.0.100:80", "[fd00::100]:80");
-        let first = tables("the first IPv6 service");
+        let first = restart("the first IPv6 service");
         assert_eq!(BlockedChanges::find(&old, &config(&v6), 1), first);
         let second =
             "\n[service.second]\nlisten = \"10.0.0.100:81\"\npool = \"p\"\nroute = \"any\"\n";

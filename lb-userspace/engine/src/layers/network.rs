@@ -19,6 +19,7 @@ impl HostNetwork {
     pub(crate) fn apply_to(&self, mut config: Config) -> Config {
         if config.needs_default_interfaces() {
             config.interfaces.clone_from(&self.interfaces);
+            config.has_default_interfaces = true;
         }
         config.expand_wildcards(&self.addresses)
     }

@@ -110,6 +110,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         accept_proxy: Vec::new(),
         on_idle: OnIdle::Reset,
         local_clients: LocalPath::Connect,
+        proxy_fallback: None,
         pause: None,
     }
 }
@@ -118,6 +119,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
 pub fn config(services: &[Service]) -> Config {
     let pool = pool();
     Config {
+        has_default_interfaces: false,
         interfaces: vec!["eth0".into()],
         cgroup: LocalClients::default(),
         hook: Hook::XdpNative,

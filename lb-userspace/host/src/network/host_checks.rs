@@ -23,6 +23,8 @@ use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
+use super::default_interfaces;
+use super::hook::{HookAdvice, LINK_WARNING};
 use super::nics::{NicUpdates, Nics};
 
 /// Time between two checks.
@@ -42,6 +44,8 @@ struct Settings {
     interfaces: Vec<String>,
     /// VIPs and ports of the services.
     listeners: BTreeSet<SocketAddr>,
+    /// Those of `listeners` that refuse the clients behind other NICs.
+    exclusive_listeners: BTreeSet<SocketAddr>,
     /// The servers that have the port of a service.
     servers: BTreeSet<SocketAddr>,
     firewall: Option<Firewall>,
@@ -67,6 +71,10 @@ impl Settings {
         Self {
             interfaces: config.interfaces.clone(),
             listeners: services().map(|service| service.listen).collect(),
+            exclusive_listeners: services()
+                .filter(|service| !config.serves_other_interfaces(service))
+                .map(|service| service.listen)
+                .collect(),
             servers: servers
                 .filter(|server| ports.contains(&server.port()))
                 .collect(),
@@ -92,6 +100,25 @@ pub fn predict_concerns(config: &Config, nics: &Nics) -> Vec<Concern> {
     let mut concerns = Vec::from_iter(shadowed_ports::check(nics, &settings));
     concerns.extend(is_bypassed.then(firewall_concern));
     concerns
+}
+
+/// Returns a warning if an agent with `config` would attach native XDP to a card.
+pub async fn predict_hook_concern(config: &Config, nics: &Nics) -> Option<Concern> {
+    let mut config = config.clone();
+    if config.needs_default_interfaces() {
+        config.interfaces = default_interfaces::select(&config, nics).await;
+    }
+    let advice = HookAdvice::read(&config, nics, false).await;
+    let hook = Some(config.hook).filter(|&hook| hook != Hook::Auto);
+    let is_native = hook.unwrap_or(advice.hook) == Hook::XdpNative;
+    (is_native && advice.has_card).then(|| Concern {
+        urgency: Urgency::Note,
+        what: format!(
+            "lb will attach native XDP to {}:",
+            config.interfaces.join(", ")
+        ),
+        mend: format!("{LINK_WARNING}."),
+    })
 }
 
 /// The results of the checks.

@@ -1,8 +1,11 @@
 //! The network around the balancer: interfaces, VIPs, next hops, DNS, and settings of the
 //! host.
 
+pub mod conntrack;
 pub mod default_interfaces;
+mod driver;
 pub mod frame_socket;
+pub mod hook;
 pub mod host_checks;
 pub mod interface;
 pub mod link_mtus;
@@ -10,6 +13,7 @@ pub mod next_hops;
 pub mod nics;
 pub mod resolver;
 pub mod routed_socket;
+pub mod routes;
 pub mod sock_diag;
 mod syn_socket;
 pub mod vips;

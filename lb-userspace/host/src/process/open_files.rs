@@ -10,10 +10,10 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tracing::debug;
 
 /// File descriptors for BPF maps and programs, files and internal sockets. The connection queue and
-/// `lb trace` each load a BPF program, which opens all maps again. With both programs, about 280
+/// `lb trace` each load a BPF program, which opens all maps again. With both programs, about 310
 /// files stay open, and about 100 more are open while a program is being loaded. The rest is a
 /// reserve for more interfaces, the cgroup and the other balancer.
-const INTERNAL_FILES: usize = 448;
+const INTERNAL_FILES: usize = 480;
 
 /// Maximum numbers of connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,8 +111,8 @@ mod tests {
         // connections to servers).
         let table = [
             (256, (16, 8, 0)),
-            (1024, (64, 32, 480)),
-            (65_536, (256, 64, 64_768)),
+            (1024, (64, 32, 448)),
+            (65_536, (256, 64, 64_736)),
         ];
         for (limit, (web_clients, admin_clients, servers)) in table {
             let budget = ConnectionBudget::for_limit(limit);

@@ -64,6 +64,12 @@ impl AttachPoint {
         interfaces.any(|interface| has_pin(&self.pin(context.pins, interface)))
     }
 
+    /// Like [`Self::is_attached`], for each NIC.
+    pub(super) fn is_attached_to_all(self, context: AttachContext<'_>) -> bool {
+        let mut interfaces = context.interfaces.iter();
+        interfaces.all(|interface| has_pin(&self.pin(context.pins, interface)))
+    }
+
     /// Returns the name of the hook in the names of pins.
     fn name(self) -> String {
         match self {

@@ -1,12 +1,12 @@
 //! Loads the programs and attaches them with the first hook that works.
 
-use std::collections::BTreeMap;
 use std::io;
 
 use aya::Ebpf;
 use aya::programs::links::FdLink;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, Hook, Mode};
+use lb_host::network::hook::{HookAdvice, LINK_WARNING};
 use tracing::{info, warn};
 
 use super::attach::{AttachContext, AttachPoint, attach};
@@ -36,6 +36,8 @@ pub(super) struct LoadedDatapath {
     pub(super) steers_connections: bool,
     /// An interface that may lose the packets that the program sends.
     pub(super) lossy_interface: Option<String>,
+    /// True if an adopted table is smaller than the configuration says.
+    pub(super) has_small_tables: bool,
 }
 
 impl LoadedDatapath {
@@ -67,15 +69,21 @@ impl LoadedDatapath {
 /// Loads the programs and attaches them with the first hook that works.
 pub(super) async fn bring_up(
     config: &Config,
-    virtual_links: &BTreeMap<String, String>,
+    advice: &HookAdvice,
     context: AttachContext<'_>,
 ) -> Result<LoadedDatapath, OpenError> {
-    let mut choice = HookChoice::first(config.hook, virtual_links);
+    let virtual_links = &advice.virtual_links;
+    let is_running = |&hook: &Hook| AttachPoint::Ingress(hook).is_attached_to_all(context);
+    let running = [Hook::XdpNative, Hook::Tc].into_iter().find(is_running);
+    let mut choice = HookChoice::first(config.hook, running, advice);
     if context.interfaces.is_empty() {
         return bring_up_with_hook(choice.hook, config, context).await;
     }
     loop {
         let hook = choice.hook;
+        if hook == Hook::XdpNative && running != Some(hook) && advice.has_card {
+            warn!(why = choice.reason, "attaching native XDP: {LINK_WARNING}");
+        }
         match bring_up_with_hook(hook, config, context).await {
             Ok(mut datapath) => {
                 info!(%hook, why = choice.reason, "the data path is attached");
@@ -124,7 +132,7 @@ async fn bring_up_with_hook(
     context: AttachContext<'_>,
 ) -> Result<LoadedDatapath, OpenError> {
     let attach_points = attach_points(hook, config, context);
-    object::prepare_pins(context.pins, config)?;
+    object::prepare_pins(context, config)?;
     let (previous, needs) = (Needs::of_pins(context.pins)?, Needs::of_config(config));
     let mut programs = vec![object::CLOCK];
     programs.extend(object::replicators(config));
@@ -132,7 +140,7 @@ async fn bring_up_with_hook(
     if config.obeys_firewall() {
         programs.extend(firewall::PROGRAMS);
     }
-    let socket_programs = sockets::required_programs(context.cgroup, context.pins);
+    let socket_programs = sockets::required_programs(config, context.cgroup, context.pins);
     let is_wanted = |name: &str| {
         // Only the maps show which reapers are needed.
         let reapers = [Ipv4::REAPER, Ipv6::REAPER];
@@ -150,7 +158,7 @@ async fn bring_up_with_hook(
         ConnectionTables::open(&ebpf)?,
         ConnectionTables::open(&ebpf)?,
     );
-    object::warn_about_sizes(&ebpf, &v4, &v6, context, config)?;
+    let has_small_tables = object::warn_about_sizes(&ebpf, &v4, &v6, context, config)?;
     let families = Families::of(config);
     let used_capacity = |v4, v6| {
         let v4 = if families.v4 { v4 } else { 0 };
@@ -214,5 +222,6 @@ async fn bring_up_with_hook(
         firewall_link,
         steers_connections,
         lossy_interface: None,
+        has_small_tables,
     })
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use aya::Ebpf;
 use aya::programs::SkLookup;
 use aya::programs::links::FdLink;
-use lb_common::tables::firewall::JUDGED_SYNS_CAPACITY;
+use lb_common::tables::firewall::{CLOSED_BYTES, JUDGED_SYNS_CAPACITY};
 use lb_config::Config;
 
 use super::OpenError;
@@ -31,14 +31,29 @@ pub(super) const PROGRAMS: [&str; 3] = [LISTENER_FILTER, NOTING, REFUSING];
 const PIN: &str = "lookup";
 
 /// The table of the SYNs that the firewall is judging.
-pub(super) const TABLE: &str = "JUDGED_SYNS";
+const TABLE: &str = "JUDGED_SYNS";
 
 /// Returns the number of entries of [`TABLE`].
-pub(super) fn table_size(config: &Config) -> u32 {
+fn table_size(config: &Config) -> u32 {
     match config.obeys_firewall() && !config.interfaces.is_empty() {
         true => JUDGED_SYNS_CAPACITY,
         false => MIN_ENTRIES,
     }
+}
+
+/// Returns the sizes of the maps for the firewall, with room for this many `services`.
+pub(super) fn sizes(config: &Config, services: u32) -> Vec<(&'static str, u32)> {
+    /// The NICs with the hook, and the VLANs and bridges on top of them.
+    const NICS: u32 = 1 << 13;
+    let mut sizes = vec![(TABLE, table_size(config))];
+    if config.obeys_firewall() {
+        sizes.extend([
+            ("FALLBACKS", 2 * services),
+            ("NIC_DETOURS", NICS),
+            ("CLOSED", CLOSED_BYTES),
+        ]);
+    }
+    sizes
 }
 
 /// Removes the pin of the table if the previous agent did not use it, and it is too small now.

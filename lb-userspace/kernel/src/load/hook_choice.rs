@@ -1,8 +1,9 @@
-//! Selects the hook for `hook = "auto"`, and rejects interfaces that no hook supports.
+//! Orders the hooks that are tried for `hook = "auto"`, and rejects interfaces that no hook supports.
 
 use std::collections::BTreeMap;
 
 use lb_config::Hook;
+use lb_host::network::hook::HookAdvice;
 use lb_host::network::next_hops::{connect, read_link};
 use tracing::info;
 
@@ -21,30 +22,24 @@ pub(super) struct HookChoice {
 }
 
 impl HookChoice {
-    /// Returns the first hook to try. A configured hook has no alternatives. `virtual_links`
-    /// contains the link type of each virtual interface.
-    pub(super) fn first(hook: Hook, virtual_links: &BTreeMap<String, String>) -> Self {
-        if hook != Hook::Auto {
-            return Self {
-                hook,
-                reason: "configured".to_owned(),
-                fallbacks: &[],
-            };
-        }
-        match virtual_links.first_key_value() {
-            Some((name, kind)) => Self {
-                hook: Hook::Tc,
-                reason: format!(
-                    "{name} is a virtual interface ({kind}), where TC is faster than XDP"
-                ),
-                fallbacks: &[Hook::XdpGeneric],
-            },
-            None => Self {
-                hook: Hook::XdpNative,
-                reason: "all interfaces are devices, and their drivers support native XDP"
-                    .to_owned(),
-                fallbacks: &[Hook::Tc, Hook::XdpGeneric],
-            },
+    /// Returns the first hook to try. A configured hook has no alternatives. `running` is the hook that
+    /// a previous agent has left on all interfaces: a change could take their links down.
+    pub(super) fn first(configured: Hook, running: Option<Hook>, advice: &HookAdvice) -> Self {
+        let (hook, reason) = match running.filter(|_| advice.virtual_links.is_empty()) {
+            _ if configured != Hook::Auto => (configured, "configured"),
+            Some(hook) => (hook, "the previous agent has used it"),
+            None => (advice.hook, advice.reason.as_str()),
+        };
+        let fallbacks: &[Hook] = match hook {
+            _ if configured != Hook::Auto => &[],
+            Hook::XdpNative => &[Hook::Tc, Hook::XdpGeneric],
+            _ => &[Hook::XdpGeneric],
+        };
+        let reason = reason.to_owned();
+        Self {
+            hook,
+            reason,
+            fallbacks,
         }
     }
 
@@ -114,23 +109,23 @@ mod tests {
 
     use super::*;
 
-    fn choose(hook: Hook, links: &[bool]) -> HookChoice {
-        let virtual_links = (0..)
-            .zip(links)
-            .filter(|(_, is_virtual)| **is_virtual)
-            .map(|(index, _): (u32, _)| (format!("eth{index}"), "veth".to_owned()))
-            .collect();
-        HookChoice::first(hook, &virtual_links)
+    fn choose(configured: Hook, running: Option<Hook>, hook: Hook) -> HookChoice {
+        let advice = HookAdvice {
+            hook,
+            reason: String::new(),
+            has_card: true,
+            virtual_links: BTreeMap::new(),
+        };
+        HookChoice::first(configured, running, &advice)
     }
 
     /// Returns the hooks that are tried if all of them are rejected.
-    fn hooks(hook: Hook, links: &[bool]) -> Vec<Hook> {
+    fn hooks(first: HookChoice) -> Vec<Hook> {
         let refused = || OpenError::Filter {
             interface: "eth0".to_owned(),
             direction: TcDirection::Ingress,
             source: io::Error::other("no"),
         };
-        let first = choose(hook, links);
         let mut hooks = vec![first.hook];
         let mut next = first.next_after(refused());
         while let Ok(choice) = next {
@@ -143,19 +138,18 @@ mod tests {
     #[test]
     fn a_configured_hook_has_no_fallback() {
         for hook in [Hook::XdpNative, Hook::XdpGeneric, Hook::Tc] {
-            assert_eq!(hooks(hook, &[true, false]), [hook]);
+            assert_eq!(hooks(choose(hook, Some(Hook::Tc), Hook::Tc)), [hook]);
         }
     }
 
     #[test]
-    fn auto_selects_by_interface_type_and_falls_back() {
-        let virtual_link = [Hook::Tc, Hook::XdpGeneric];
-        assert_eq!(hooks(Hook::Auto, &[true]), virtual_link);
-        assert_eq!(hooks(Hook::Auto, &[false, true]), virtual_link);
-        assert_eq!(
-            hooks(Hook::Auto, &[false, false]),
-            [Hook::XdpNative, Hook::Tc, Hook::XdpGeneric]
-        );
+    fn auto_keeps_the_running_hook_or_follows_the_advice_and_falls_back() {
+        let (native, tc, generic) = (Hook::XdpNative, Hook::Tc, Hook::XdpGeneric);
+        let auto = |running, advised| hooks(choose(Hook::Auto, running, advised));
+        assert_eq!(auto(None, tc), [tc, generic]);
+        assert_eq!(auto(Some(tc), native), [tc, generic]);
+        assert_eq!(auto(None, native), [native, tc, generic]);
+        assert_eq!(auto(Some(native), tc), [native, tc, generic]);
     }
 
     #[test]
@@ -176,7 +170,7 @@ mod tests {
             kernel: "6.1".to_owned(),
             reason: "it is too large".to_owned(),
         };
-        let choice = || choose(Hook::Auto, &[true]);
+        let choice = || choose(Hook::Auto, None, Hook::Tc);
         assert!(choice().next_after(refused("lb_reap_v4")).is_err());
         assert!(choice().next_after(refused("lb_tc")).is_ok());
         assert!(choice().next_after(OpenError::MissingPrivilege).is_err());

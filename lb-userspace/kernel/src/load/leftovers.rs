@@ -18,7 +18,9 @@ pub struct Leftover {
     pub interface: String,
     /// All NICs that may have its programs and VIPs.
     pub nics: BTreeSet<String>,
-    pins: PathBuf,
+    pub(super) pins: PathBuf,
+    /// The version of the layout of its maps.
+    pub(super) layout: u32,
 }
 
 impl Leftover {
@@ -39,7 +41,7 @@ impl Leftover {
             }
         };
         let found = entries.flatten().filter_map(|entry| {
-            let (interface, _) =
+            let (interface, layout) =
                 pin_directory::parse_directory_name(&entry.file_name().to_string_lossy())?;
             let pins = entry.path();
             let mut nics = pinned_nics(&pins);
@@ -48,6 +50,7 @@ impl Leftover {
                 interface,
                 nics,
                 pins,
+                layout,
             })
         });
         let mut found: Vec<Self> = found.collect();

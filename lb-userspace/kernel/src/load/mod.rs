@@ -30,6 +30,8 @@ mod on_demand;
 mod pin_directory;
 mod pinned_maps;
 mod pinned_objects;
+mod placeholders;
+mod predecessor;
 mod reattach;
 mod reply_hooks;
 mod resize;
@@ -38,7 +40,6 @@ mod sources;
 mod tc_filter;
 mod unused_code;
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -63,6 +64,7 @@ pub use host_requirements::{check_privileges, missing_on_host, prepare_container
 use interface_claim::InterfaceClaim;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, Hook};
+use lb_host::network::hook::HookAdvice;
 use lb_host::network::interface::Interface;
 pub use needs::Needs;
 use nix::fcntl::Flock;
@@ -70,7 +72,7 @@ use object::is_permission_error;
 pub use object::{CLOCK, program_fd, take_map};
 pub(crate) use on_demand::ADMISSION;
 use pin_directory::LockedPins;
-pub(crate) use pinned_maps::remove_pin;
+pub(crate) use pinned_maps::{open_pinned_map, remove_pin};
 use pinned_objects::PinnedObjects;
 use reattach::NicState;
 pub use tc_filter::TcDirection;
@@ -127,6 +129,10 @@ pub struct Datapath {
     pub lossy_interface: Option<String>,
     /// True if the maps of a previous agent were adopted.
     pub adopted: bool,
+    /// The NICs of the previous agent that are no longer configured. They may still have its VIPs.
+    pub former_interfaces: Vec<String>,
+    /// True if an adopted table is smaller than the configuration says.
+    has_small_tables: bool,
     /// The capacity of FLOWS, with two flows for each connection. Only counts the address
     /// families that services use.
     pub flows_max: u32,
@@ -169,14 +175,16 @@ pub struct Datapath {
 
 impl Datapath {
     /// Loads the programs and attaches them to every NIC of `config`. Adopts the maps of a
-    /// previous agent, and replaces its programs.
+    /// previous agent, and replaces its programs. `previous_names` are its [`Self::names`], if they
+    /// are known.
     ///
     /// # Errors
     /// See [`OpenError`]. Programs that were attached before stay attached.
     pub async fn open(
         config: &Config,
-        virtual_links: &BTreeMap<String, String>,
+        advice: &HookAdvice,
         bpffs: &Path,
+        previous_names: &[String],
     ) -> Result<Self, OpenError> {
         // Without privileges, the fix of any other error would not help.
         check_privileges()?;
@@ -200,10 +208,16 @@ impl Datapath {
         hook_choice::reject_tunnels(&present).await?;
         mount_bpffs(bpffs)?;
         let interface_claim = InterfaceClaim::acquire(&interfaces);
-        let LockedPins { pins, lock } = match interfaces.is_empty() {
+        let mut locked = match interfaces.is_empty() {
             true => LockedPins::for_cgroup(bpffs, &name)?,
             false => LockedPins::for_interface(bpffs, &name, &interface_claim).await?,
         };
+        let names: Vec<&String> = config.interfaces.iter().chain(previous_names).collect();
+        let former = predecessor::take_over(bpffs, &names, &mut locked).await?;
+        let former = former
+            .into_iter()
+            .filter(|nic| !config.interfaces.contains(nic));
+        let LockedPins { pins, lock } = locked;
         layout_check::check_layout_version(&pins, &name).await?;
         map_definitions::check_pinned_maps(&pins)?;
         let adopted = pins.join("GENERATIONS").exists();
@@ -214,7 +228,7 @@ impl Datapath {
             cgroup: cgroup.as_ref(),
         };
         let result = match conflicts::resolve_conflicts(config, context).await {
-            Ok(()) => bring_up(config, virtual_links, context).await,
+            Ok(()) => bring_up(config, advice, context).await,
             Err(error) => Err(error),
         };
         let result = result.and_then(|loaded| {
@@ -247,6 +261,7 @@ impl Datapath {
             firewall_link,
             steers_connections,
             lossy_interface,
+            has_small_tables,
         } = loaded;
         Ok(Self {
             nics: interfaces.iter().map(NicState::after_start).collect(),
@@ -256,6 +271,8 @@ impl Datapath {
             hook,
             lossy_interface,
             adopted,
+            former_interfaces: former.collect(),
+            has_small_tables,
             flows_max,
             pending_max,
             v4,
@@ -275,6 +292,25 @@ impl Datapath {
             pinned_objects,
             lock,
             interface_claim,
+        })
+    }
+
+    /// Returns the names by which the next agent finds this data path: its NICs, or else its cgroup.
+    #[must_use]
+    pub fn names(&self) -> Vec<String> {
+        let others = self.interfaces.iter().skip(1).map(|nic| nic.name.clone());
+        [self.name.clone()].into_iter().chain(others).collect()
+    }
+
+    /// Returns a message if the start could not apply `[limits]`.
+    #[must_use]
+    pub fn size_concern(&self) -> Option<lb_api::Concern> {
+        self.has_small_tables.then(|| lb_api::Concern {
+            urgency: lb_api::Urgency::Soon,
+            what: "The tables of connections are smaller than `[limits]` says, because a restart \
+                   keeps them."
+                .to_owned(),
+            mend: "Stop lb and start it again, which ends all connections.".to_owned(),
         })
     }
 

@@ -3,7 +3,6 @@
 
 use std::os::fd::AsFd as _;
 use std::panic::resume_unwind;
-use std::path::Path;
 use std::{fs, io, thread};
 
 use aya::Ebpf;
@@ -27,7 +26,7 @@ use super::needs::Needs;
 use super::pinned_maps::{adopted_names, per_agent_names, remove_pin};
 use super::resize::{self, Resize};
 use super::settings::Settings;
-use super::{ConnectionTables, Families, OpenError, firewall, old_flows};
+use super::{ConnectionTables, Families, OpenError, firewall, old_flows, placeholders};
 use crate::tables::Family;
 use crate::{clock, sockets};
 
@@ -45,12 +44,16 @@ pub(super) struct LoadedObject {
 }
 
 /// Removes the pins of a previous agent that are not adopted. Its programs keep their maps.
-pub(super) fn prepare_pins(pins: &Path, config: &Config) -> Result<(), OpenError> {
+pub(super) fn prepare_pins(context: AttachContext<'_>, config: &Config) -> Result<(), OpenError> {
+    let pins = context.pins;
     firewall::remove_small_table(pins, config)?;
     per_agent_names().try_for_each(|name| remove_pin(&pins.join(name)))?;
     resize::undo_unfinished(pins)?;
     sockets::prepare_tables(pins)?;
-    old_flows::remove_unneeded_maps(pins)
+    old_flows::remove_unneeded_maps(pins)?;
+    let sizes = TableSizes::new(context, config);
+    placeholders::remove::<Ipv4>(pins, [sizes.flows[0], sizes.sockets[0]])?;
+    placeholders::remove::<Ipv6>(pins, [sizes.flows[1], sizes.sockets[1]])
 }
 
 /// Opens the pinned maps, which meet the `previous` needs, and creates the maps that are missing or
@@ -108,7 +111,10 @@ impl TableSizes {
             // Two flows for each connection.
             flows: sizes(has_nic, limits.connections.saturating_mul(2)),
             pending: sizes(has_nic, limits.half_open.saturating_mul(2)),
-            sockets: sizes(context.cgroup.is_some(), limits.connections),
+            sockets: sizes(
+                context.cgroup.is_some() || config.obeys_firewall(),
+                limits.connections,
+            ),
         }
     }
 }
@@ -123,7 +129,8 @@ fn fixed_sizes(context: AttachContext<'_>, config: &Config) -> Vec<(&'static str
     let Families { v4, v6 } = Families::of(config);
     let has_peers = config.peers.is_some();
     let services = service_room(config);
-    let has_socket_programs = !sockets::required_programs(context.cgroup, context.pins).is_empty();
+    let has_socket_programs =
+        !sockets::required_programs(config, context.cgroup, context.pins).is_empty();
     let cells = size(has_socket_programs, CELLS);
     let origins = size(context.cgroup.is_some(), Origin::CAPACITY);
     let changes = CHANGES_START + CHANGES_CAPACITY;
@@ -131,7 +138,7 @@ fn fixed_sizes(context: AttachContext<'_>, config: &Config) -> Vec<(&'static str
     let nat_endpoints = TargetId::CAPACITY + SNATS_CAPACITY * *Peers::COUNT.end() as u32;
     let pending_v4 = buckets_for::<HalfOpenFlow<Ipv4>>(pending[0]);
     let pending_v6 = buckets_for::<HalfOpenFlow<Ipv6>>(pending[1]);
-    vec![
+    let sizes = [
         (Ipv4::FLOW_LINES, buckets_for::<Flow<Ipv4>>(flows[0])),
         (Ipv6::FLOW_LINES, buckets_for::<Flow<Ipv6>>(flows[1])),
         (Ipv4::PEND_LINES, pending_v4),
@@ -142,7 +149,6 @@ fn fixed_sizes(context: AttachContext<'_>, config: &Config) -> Vec<(&'static str
         (Ipv6::SOCKET_CELLS, cells),
         ("DIVERTED", origins),
         ("ORIGINS", origins),
-        (firewall::TABLE, firewall::table_size(config)),
         (Ipv4::SERVICES, services),
         (Ipv6::SERVICES, services),
         ("SERVICE_LOAD", services),
@@ -151,17 +157,20 @@ fn fixed_sizes(context: AttachContext<'_>, config: &Config) -> Vec<(&'static str
         (Ipv6::CHANGES, size(v6 && has_peers, changes)),
         ("NAT_ENDS_V4", size(v4 && has_peers, nat_endpoints)),
         ("NAT_ENDS_V6", size(v6 && has_peers, nat_endpoints)),
-    ]
+    ];
+    [&sizes[..], &firewall::sizes(config, services)].concat()
 }
 
 /// Warns about each adopted table of connections that has another size than the configured one.
+/// Returns true if one is smaller.
 pub(super) fn warn_about_sizes(
     ebpf: &Ebpf,
     v4: &ConnectionTables<Ipv4>,
     v6: &ConnectionTables<Ipv6>,
     context: AttachContext<'_>,
     config: &Config,
-) -> Result<(), OpenError> {
+) -> Result<bool, OpenError> {
+    let mut is_too_small = false;
     let TableSizes {
         flows,
         pending,
@@ -175,6 +184,7 @@ pub(super) fn warn_about_sizes(
         (Ipv4::SOCKETS, map_size(ebpf, Ipv4::SOCKETS)?, sockets[0]),
         (Ipv6::SOCKETS, map_size(ebpf, Ipv6::SOCKETS)?, sockets[1]),
     ] {
+        is_too_small |= size < wanted;
         if size != wanted {
             warn!(
                 map = name,
@@ -185,7 +195,7 @@ pub(super) fn warn_about_sizes(
             );
         }
     }
-    Ok(())
+    Ok(is_too_small)
 }
 
 /// Converts an error that occurred while the maps were created.

@@ -3,14 +3,14 @@
 
 use std::path::Path;
 
-use aya::maps::{HashMap, Map, MapData, MapInfo};
+use aya::maps::{HashMap, Map, MapInfo};
 use lb_common::tables::flow::{Flow, FlowKey};
 use lb_common::tables::flow_buckets::FlowBucket;
 use lb_common::tables::flow_table::FlowTable;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 
 use super::OpenError;
-use super::pinned_maps::remove_pin;
+use super::pinned_maps::{open_pinned_map, remove_pin};
 use crate::tables::Family;
 
 /// Size of an element of `FLOW_LINES_V6` up to commit 27bc59c4.
@@ -56,10 +56,6 @@ fn remove_in_family<A: Family>(pins: &Path) -> Result<(), OpenError> {
         }
     }
     Ok(())
-}
-
-fn open_pinned_map(pins: &Path, name: &'static str) -> Result<MapData, OpenError> {
-    MapData::from_pin(pins.join(name)).map_err(|source| OpenError::Map { name, source })
 }
 
 /// Returns true if a program that uses the new connection table was attached.

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use aya::EbpfError;
-use aya::maps::MapInfo;
+use aya::maps::{MapData, MapInfo};
 
 use super::OpenError;
 
@@ -61,6 +61,11 @@ const PER_AGENT: &[&str] = &[
     "WAITING",
     "DIVERTED",
     "ORIGINS",
+    "CPU_STATE",
+    "FALLBACKS",
+    "NIC_DETOURS",
+    "NULL_ROUTES",
+    "CLOSED",
     #[cfg(feature = "kernel-log")]
     "AYA_LOGS",
 ];
@@ -93,6 +98,11 @@ pub(crate) fn remove_pin(pin: &Path) -> Result<(), OpenError> {
     }
 }
 
+/// Opens the pinned map called `name`.
+pub(crate) fn open_pinned_map(pins: &Path, name: &'static str) -> Result<MapData, OpenError> {
+    MapData::from_pin(pins.join(name)).map_err(|source| OpenError::Map { name, source })
+}
+
 /// Returns the maximum number of entries of the map called `name`, if it is pinned.
 pub(super) fn pinned_size(pins: &Path, name: &str) -> Result<Option<u32>, OpenError> {
     let pin = pins.join(name);
@@ -115,8 +125,8 @@ mod tests {
             return eprintln!("SKIPPED: this test requires the eBPF toolchain");
         }
         let unpinned = names(
-            &["ADMISSION", "RESERVED", "BUDGETS"],
-            &["CONTEXTS", "REPLICATED", "TRACES", "FLOWS", "PENDING"],
+            &["ADMISSION", "RESERVED"],
+            &["REPLICATED", "TRACES", "FLOWS", "PENDING"],
         );
         let known: BTreeSet<String> = (adopted_names().chain(per_agent_names()))
             .chain(unpinned)

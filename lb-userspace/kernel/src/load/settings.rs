@@ -5,12 +5,14 @@ use std::path::Path;
 use std::slice;
 
 use aya::EbpfLoader;
+use aya::util::KernelVersion;
 use lb_common::tables::event::Urgency;
 use lb_common::tables::features::FeatureSet;
 use lb_common::tables::layout::bytes_of;
 use lb_common::tables::log::LogSampling;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, Hook};
+use lb_host::network::hook::is_bridge;
 
 use super::attach::AttachContext;
 use super::loader::new_loader;
@@ -32,6 +34,8 @@ pub(super) struct Settings {
     has_peer: u8,
     obeys_firewall: u8,
     tc_follows_xdp: u8,
+    lookup_has_nic: u8,
+    has_bridge: u8,
     logged: LogSampling,
     has_old_maps: u8,
     has_bare_buckets: u8,
@@ -58,6 +62,10 @@ impl Settings {
             has_peer: config.peers.is_some().into(),
             obeys_firewall: config.obeys_firewall().into(),
             tc_follows_xdp: (config.obeys_firewall() && hook != Hook::Tc).into(),
+            lookup_has_nic: KernelVersion::current()
+                .is_ok_and(|version| version >= KernelVersion::new(5, 17, 0))
+                .into(),
+            has_bridge: config.interfaces.iter().any(|nic| is_bridge(nic)).into(),
             logged: config.log.log_filter(),
             has_old_maps: old_flows::pinned_old_maps(pins).next().is_some().into(),
             has_bare_buckets: old_flows::has_bare_buckets(pins).into(),
@@ -81,7 +89,7 @@ impl Settings {
     }
 
     /// Returns the name and the value of each variable.
-    fn variables(&self) -> [(&'static str, &[u8]); 14] {
+    fn variables(&self) -> [(&'static str, &[u8]); 16] {
         [
             ("LOADED_FEATURES", bytes_of(&self.features)),
             ("ADMITS", slice::from_ref(&self.admits)),
@@ -103,6 +111,8 @@ impl Settings {
             ("HAS_PEER", slice::from_ref(&self.has_peer)),
             ("OBEYS_FIREWALL", slice::from_ref(&self.obeys_firewall)),
             ("TC_FOLLOWS_XDP", slice::from_ref(&self.tc_follows_xdp)),
+            ("LOOKUP_HAS_NIC", slice::from_ref(&self.lookup_has_nic)),
+            ("HAS_BRIDGE", slice::from_ref(&self.has_bridge)),
             ("LOGGED", bytes_of(&self.logged)),
             ("FLOWS_BEFORE", slice::from_ref(&self.has_old_maps)),
             ("BARE_BUCKETS", slice::from_ref(&self.has_bare_buckets)),
@@ -163,6 +173,8 @@ mod endurance {
             has_peer: flag(13),
             obeys_firewall: flag(14),
             tc_follows_xdp: flag(15),
+            lookup_has_nic: flag(18),
+            has_bridge: flag(19),
             logged: LogSampling::default(),
             has_old_maps: flag(16),
             has_bare_buckets: flag(17),

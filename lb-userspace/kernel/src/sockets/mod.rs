@@ -23,12 +23,15 @@ use std::fs::{self, File};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
-use aya::Ebpf;
+use aya::maps::{HashMap, Map};
 use aya::programs::links::FdLink;
 use aya::programs::{CgroupAttachMode, Program, ProgramError};
+use aya::{Ebpf, EbpfError};
 pub use cgroup::Cgroup;
 pub(crate) use cgroup::log_host_not_steered;
+use lb_common::tables::socket::{SocketCookie, SteeredSocket};
 use lb_common::wire::addr::{Ipv4, Ipv6};
+use lb_config::Config;
 pub use proxy_hook::ProxyHook;
 pub use quiet::QuietSockets;
 pub use resets::SocketResets;
@@ -36,8 +39,8 @@ pub use table::SocketTable;
 use tracing::{info, warn};
 
 use crate::load::bpf_link::{Link, pin_link, pins_with_prefix};
-use crate::load::{OpenError, program_fd, remove_pin};
-use crate::tables::Family as _;
+use crate::load::{OpenError, open_pinned_map, program_fd, remove_pin};
+use crate::tables::Family;
 
 /// Programs that count open connections and return the VIP as the peer's address. They stay
 /// attached while there are steered sockets, even if no new ones are steered. They are listed in
@@ -65,13 +68,43 @@ const SOCKET_MAPS: [&str; 4] = [
     Ipv6::SOCKET_CELLS,
 ];
 
-/// Returns the programs to load. They are needed if there is a `cgroup`, or if `pins` has links to
-/// the programs of a previous agent, which must be replaced.
-pub(crate) fn required_programs(cgroup: Option<&Cgroup>, pins: &Path) -> Vec<&'static str> {
-    match cgroup.is_some() || pinned_links(pins).next().is_some() {
-        true => all_programs(),
-        false => Vec::new(),
+/// Returns the programs to load. All are needed if there is a `cgroup`, or if `pins` has links to the
+/// programs of a previous agent, which must be replaced. Otherwise, the proxy may need its own.
+pub(crate) fn required_programs(
+    config: &Config,
+    cgroup: Option<&Cgroup>,
+    pins: &Path,
+) -> Vec<&'static str> {
+    if cgroup.is_some() || pinned_links(pins).next().is_some() {
+        all_programs()
+    } else if config.obeys_firewall() || counts_for_proxy(pins) {
+        vec![RELEASE_PROGRAM, PROXY_PROGRAM]
+    } else {
+        Vec::new()
     }
+}
+
+/// Returns true if the pinned tables have connections of a previous agent's proxy.
+fn counts_for_proxy(pins: &Path) -> bool {
+    let cookies = [pinned_cookies::<Ipv4>(pins), pinned_cookies::<Ipv6>(pins)];
+    let mut cookies = cookies.into_iter().flatten().flatten();
+    cookies.any(SocketCookie::is_of_proxy)
+}
+
+/// Returns the sockets in the pinned tables of one address family.
+pub(crate) fn pinned_cookies<A: Family>(pins: &Path) -> Result<Vec<SocketCookie>, OpenError> {
+    let mut cookies = Vec::new();
+    if pins.join(A::SOCKET_CELLS).exists() {
+        let cells = cells::Cells::<A>::of(&open_pinned_map(pins, A::SOCKET_CELLS)?);
+        let cells = cells.map_err(OpenError::SocketCells)?;
+        cookies.extend(cells.entries().map(|(cookie, _)| cookie));
+    }
+    if pins.join(A::SOCKETS).exists() {
+        let map = Map::HashMap(open_pinned_map(pins, A::SOCKETS)?);
+        let map = HashMap::<_, u64, SteeredSocket<A>>::try_from(map).map_err(EbpfError::from)?;
+        cookies.extend(map.keys().flatten().map(SocketCookie));
+    }
+    Ok(cookies)
 }
 
 /// Returns all programs for clients on this host.
@@ -195,7 +228,7 @@ fn pinned_links(pins: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 /// are created again with the right size. They are tiny if they were created for a configuration
 /// that did not steer any processes.
 pub(crate) fn prepare_tables(pins: &Path) -> Result<(), OpenError> {
-    if pinned_links(pins).next().is_some() {
+    if pinned_links(pins).next().is_some() || counts_for_proxy(pins) {
         cells::create_for_existing_sockets::<Ipv4>(pins)?;
         return cells::create_for_existing_sockets::<Ipv6>(pins);
     }

@@ -32,12 +32,13 @@ pub struct ProxyHook {
     host_v4: Mutex<Array<MapData, Host<Ipv4>>>,
     host_v6: Mutex<Array<MapData, Host<Ipv6>>>,
     namespace: u64,
+    steers: bool,
     steers_containers: bool,
     has_successor: AtomicBool,
 }
 
 impl ProxyHook {
-    /// Opens the maps of `datapath`. Returns `None` if no processes of this host are steered.
+    /// Opens the maps of `datapath`. Returns `None` if the proxy gets no clients of the kernel's services.
     ///
     /// # Errors
     /// A map does not exist or has another type.
@@ -55,9 +56,15 @@ impl ProxyHook {
             // With 0, all clients use the host's address, which also works from this namespace.
             namespace: namespace_cookie().unwrap_or_default(),
             has_successor: AtomicBool::default(),
+            steers: datapath.cgroup.is_some(),
             steers_containers: (datapath.cgroup.as_ref())
                 .is_some_and(|cgroup| !cgroup.host_network_only),
         }))
+    }
+
+    /// Returns true if processes of this host are steered in `connect()`.
+    pub const fn steers(&self) -> bool {
+        self.steers
     }
 
     /// Returns true if clients can be in other network namespaces.

@@ -99,6 +99,7 @@ mod tests {
             watch_config: false,
             container: None,
             interfaces: Vec::new(),
+            prefers_xdp: false,
             on_stop: None,
             resolver: SystemResolver::default(),
             kubernetes: Default::default(),

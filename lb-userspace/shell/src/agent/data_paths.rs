@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use lb_api::{Concern, PeerStatus};
@@ -12,15 +11,16 @@ use lb_common::tables::service::ServiceId;
 use lb_config::{Config, Hook, OnStop, Service, Vips};
 use lb_engine::balancer::StateFile;
 use lb_engine::{Agent, Event, KernelTables, NicVips, Notice, Op};
+use lb_host::network::hook::HookAdvice;
 use lb_host::network::host_checks::MissedClients;
 use lb_host::network::interface::Interface;
-use lb_host::network::next_hops::virtual_link_kinds;
 use lb_host::network::nics::NicUpdates;
+use lb_host::network::nics::Nics;
 use lb_host::network::vips::{VipManager, may_add_vips};
 use lb_host::process::host_events::HostEvents;
 use lb_host::process::log::with_causes;
 use lb_host::process::state_files::StateFiles;
-use lb_kernel::firewall::ListenerFilter;
+use lb_kernel::firewall::{Detours, ListenerFilter};
 use lb_kernel::load::leftovers::Leftover;
 use lb_kernel::load::{Datapath, Needs};
 use lb_kernel::quiet::{QuietCloser, QuietOrders};
@@ -74,17 +74,30 @@ pub(crate) struct DataPaths {
 }
 
 /// Loads and attaches the kernel program, unless the hook is `none`.
-pub(super) async fn attach(config: &Config, bpffs: &Path) -> Result<Option<Datapath>, RunError> {
+pub(super) async fn attach(
+    config: &Config,
+    options: &crate::agent::options::RunOptions,
+    files: &StateFiles,
+) -> Result<Option<Datapath>, RunError> {
+    let previous: Vec<String> = files.load_json(StateFile::VipInterfaces);
     if config.hook != Hook::None {
-        let virtual_links = virtual_link_kinds(&config.interfaces).await;
-        return Ok(Some(Datapath::open(config, &virtual_links, bpffs).await?));
+        let nics = Nics::read().await;
+        let nics = nics.map_err(io_error("read the interfaces from netlink"))?;
+        let advice = HookAdvice::read(config, &nics, options.prefers_xdp).await;
+        let datapath = Datapath::open(config, &advice, &options.bpffs, &previous).await?;
+        if let Ok(former) = Interface::all_named(&datapath.former_interfaces)
+            && !former.is_empty()
+            && let Ok(vips) = VipManager::start(former, HostEvents::channel().0)
+        {
+            vips.remove_all().await;
+        }
+        return Ok(Some(datapath));
     }
     // The program of a previous agent would take the packets away from the proxy.
-    for leftover in Leftover::find_all(bpffs).unwrap_or_default() {
-        let is_on_our_nic = config
-            .interfaces
-            .iter()
-            .any(|name| leftover.nics.contains(name));
+    for leftover in Leftover::find_all(&options.bpffs).unwrap_or_default() {
+        let mut names = config.interfaces.iter().chain(&previous);
+        let is_on_our_nic = names.any(|name| leftover.nics.contains(name));
+
         if is_on_our_nic && !leftover.is_in_other_namespace().await {
             let interface = &leftover.interface;
             match leftover.detach().await {
@@ -130,7 +143,8 @@ impl DataPaths {
             .transpose()?
             .flatten();
         let filter = datapath.as_ref().map(ListenerFilter::open).transpose()?;
-        let programs = (hook, filter.flatten());
+        let detours = datapath.as_ref().map(Detours::open).transpose()?;
+        let programs = (hook, filter.flatten(), detours.flatten());
         let proxy = Proxy::start(installed.clone(), inheritance, programs, events.clone());
         let (mut proxy, clients) = proxy.map_err(io_error("start the proxy"))?;
         proxy.prepare(config).map_err(RunError::Listen)?;
@@ -193,11 +207,10 @@ impl DataPaths {
         if let Some(kernel) = &mut self.kernel {
             kernel.check_host(config, self.nics.clone(), self.missed_clients.clone());
         }
-        if self.kernel.is_none()
-            && self.vips.is_some()
-            && let Err(error) = self
-                .files
-                .save_json(StateFile::VipInterfaces, &config.interfaces)
+        let names = self.kernel.as_ref().map(|kernel| kernel.datapath.names());
+        let names = names.as_ref().unwrap_or(&config.interfaces);
+        if self.vips.is_some()
+            && let Err(error) = self.files.save_json(StateFile::VipInterfaces, names)
         {
             warn!(%error, "cannot save the interfaces; `lb detach` needs --interface to remove the VIPs");
         }
@@ -399,7 +412,8 @@ impl DataPaths {
 
     /// Returns other messages about this host.
     pub(super) fn concerns(&self) -> Vec<Concern> {
-        let concerns = |kernel: &KernelPath| kernel.concerns(&self.nics.borrow());
+        let concerns =
+            |kernel: &KernelPath| kernel.concerns(&self.nics.borrow(), self.reader.proxy.detours());
         self.kernel.as_ref().map(concerns).unwrap_or_default()
     }
 

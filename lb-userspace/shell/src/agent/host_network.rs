@@ -1,15 +1,12 @@
 //! Reads the NICs and the addresses of the host, for the engine.
 
-use std::net::IpAddr;
-use std::path::Path;
-
 use lb_config::{Config, Hook};
 use lb_engine::layers::HostNetwork;
 use lb_host::network::default_interfaces;
 use lb_host::network::next_hops::is_routable;
 use lb_host::network::nics::Nics;
 use lb_host::network::vips::may_add_vips;
-use lb_kernel::load::leftovers::Leftover;
+use std::net::IpAddr;
 use tracing::info;
 
 use crate::agent::run::{RunError, io_error};
@@ -18,17 +15,13 @@ use crate::agent::run::{RunError, io_error};
 ///
 /// # Errors
 /// Netlink is not available.
-pub async fn read(config: &Config, bpffs: &Path) -> Result<HostNetwork, RunError> {
+pub async fn read(config: &Config) -> Result<HostNetwork, RunError> {
     let nics = Nics::read().await;
     let nics = nics.map_err(io_error("read the interfaces from netlink"))?;
     let mut interfaces = config.interfaces.clone();
     // Without a kernel program, the NICs are only needed for the VIPs.
     if config.needs_default_interfaces() && (config.hook != Hook::None || may_add_vips()) {
         interfaces = default_interfaces::select(config, &nics).await;
-        // The pinned maps are named after the first NIC, and must be found again even if the
-        // routes have changed.
-        let pinned = Leftover::find_all(bpffs).unwrap_or_default();
-        interfaces.sort_by_key(|name| !pinned.iter().any(|found| found.interface == *name));
         if !interfaces.is_empty() {
             info!(
                 interface = interfaces.join(", "),

@@ -12,9 +12,10 @@ use lb_host::network::host_checks::{HostChecks, MissedClients};
 use lb_host::network::link_mtus::watch_link_mtus;
 use lb_host::network::next_hops::{Callbacks, NextHopWatcher, WatchedAddresses};
 use lb_host::network::nics::{NicUpdates, Nics};
+use lb_host::network::routes::Routes;
 use lb_host::process::host_events::HostEvents;
 use lb_kernel::events;
-use lb_kernel::firewall::BlockedClients;
+use lb_kernel::firewall::{BlockedClients, ConntrackCleaner, Detours, Gate};
 use lb_kernel::flows::{
     FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, QuietFlows, Sweep, Urgency,
 };
@@ -47,6 +48,9 @@ pub(super) struct KernelPath {
     pub(super) quiet_closer: Arc<QuietCloser>,
     watched_addresses: watch::Sender<WatchedAddresses>,
     blocked_clients: BlockedClients,
+    /// Both are `None` if the firewall is bypassed.
+    gate: Option<Gate>,
+    _conntrack_cleaner: Option<ConntrackCleaner>,
     /// `None` until [`Self::check_host`].
     host_checks: Option<HostChecks>,
     /// Why the program for replies of servers on this host is not attached.
@@ -97,6 +101,11 @@ impl KernelPath {
             host_events,
             nics,
         } = surroundings;
+        let routes = Routes::watch();
+        let gate = Gate::start(&datapath, config, nics.clone(), routes.clone())?;
+        let closed = gate.as_ref().map(|_| datapath.reopen_typed_map("CLOSED"));
+        let cleaner = closed.transpose()?.map(ConntrackCleaner::start).transpose();
+        let cleaner = cleaner.map_err(io_error("start the thread for connection tracking"))?;
         let frame_socket = FrameSocket::open().map_err(io_error("open a packet socket"))?;
         let blocked_clients = BlockedClients::default();
         let events_received = events::spawn(&datapath, events.clone(), blocked_clients.clone())?;
@@ -144,9 +153,14 @@ impl KernelPath {
         ))?;
         let (watched_addresses, address_updates) = watch::channel(WatchedAddresses::of(config));
         let mut link_mtus = LinkMtus::open(&datapath)?;
-        watch_link_mtus(config.interfaces.clone(), nics.clone(), move |mtus| {
-            link_mtus.update(mtus);
-        });
+        watch_link_mtus(
+            config.interfaces.clone(),
+            nics.clone(),
+            routes,
+            move |mtus| {
+                link_mtus.update(mtus);
+            },
+        );
         let mut own_macs = OwnMacs::open(&datapath)?;
         let callbacks = Callbacks {
             on_move: Box::new(move |neighbour_move| {
@@ -172,6 +186,8 @@ impl KernelPath {
         )?;
         let path = Self {
             blocked_clients,
+            gate,
+            _conntrack_cleaner: cleaner,
             datapath,
             tables,
             peer,
@@ -214,6 +230,9 @@ impl KernelPath {
     pub(super) fn configure(&self, config: &Config) {
         self.watched_addresses
             .send_replace(WatchedAddresses::of(config));
+        if let Some(gate) = &self.gate {
+            gate.configure(config);
+        }
         if let Some(host_checks) = &self.host_checks {
             host_checks.configure(config);
         }
@@ -303,9 +322,11 @@ impl KernelPath {
     }
 
     /// Returns the messages for the operator.
-    pub(super) fn concerns(&self, nics: &Nics) -> Vec<Concern> {
+    pub(super) fn concerns(&self, nics: &Nics, detours: Option<&Detours>) -> Vec<Concern> {
         let mut concerns = self.datapath.concerns();
-        concerns.extend(self.blocked_clients.concern(nics));
+        concerns.extend(self.datapath.size_concern());
+        concerns.extend(self.blocked_clients.concern(nics, detours));
+        concerns.extend(detours.and_then(Detours::concern));
         concerns.extend(self.host_checks.iter().flat_map(HostChecks::concerns));
         concerns.extend(self.egress_failure.clone());
         concerns.extend(

@@ -91,6 +91,8 @@ pub struct RunOptions {
     /// Network interfaces that replace those in the configuration file. If the list is empty, the
     /// configured interfaces are used.
     pub interfaces: Vec<String>,
+    /// If true, `hook = "auto"` selects native XDP in spite of its effects on the NIC.
+    pub prefers_xdp: bool,
     /// Replaces `on_stop` in the configuration file.
     pub on_stop: Option<OnStop>,
     /// Resolves host names.

@@ -122,11 +122,11 @@ async fn attach(file: Config, options: &RunOptions) -> Result<Attached, RunError
     let (mut resolved, known) = startup.host_names();
     options.resolver.resolve_config(&mut resolved, known).await;
     let with_servers = startup.set_servers(&resolved, &pod_watches.reports());
-    let network = host_network::read(&with_servers, &options.bpffs).await?;
+    let network = host_network::read(&with_servers).await?;
     let config = startup
         .set_network(network, current_time())
         .map_err(RunError::Loop)?;
-    let datapath = data_paths::attach(&config, &options.bpffs).await?;
+    let datapath = data_paths::attach(&config, options, &files).await?;
     Ok(Attached {
         startup,
         config,

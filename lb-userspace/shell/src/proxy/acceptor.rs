@@ -9,6 +9,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lb_kernel::firewall::ListenerFilter;
 use lb_kernel::tables::canonical_socket_address;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -70,7 +71,15 @@ fn identify(
 ) -> Option<Accepted> {
     let (source, listen, is_counted, needs_header) = match key {
         Listening::Service(listen) => {
-            let needs_header = shared.settings().expects_header(listen, client.ip());
+            let settings = shared.settings();
+            if let Some(detours) = &shared.detours
+                && !settings.of(listen).is_proxied
+            {
+                detours.count(client, listen);
+                // The inherited filter would cost time, and keep the maps of this agent.
+                ListenerFilter::detach(&socket);
+            }
+            let needs_header = settings.expects_header(listen, client.ip());
             (client.ip(), listen, false, needs_header)
         }
         Listening::LocalClients { .. } => {

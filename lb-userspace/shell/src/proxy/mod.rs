@@ -5,7 +5,7 @@
 //! `connect()` cannot send to a server directly. It has no policy of its own: `policy` runs that of the hook.
 //!
 //! If the host's firewall is obeyed, it also holds the ports of all other services. Their listeners have
-//! a filter and accept nothing, so a reload can move a service between the data paths.
+//! a filter, and only accept the connections that the kernel path cannot take.
 //!
 //! `worker` is a thread, `acceptor` accepts, `connection` is the life of one connection, and `relay`
 //! moves its bytes.
@@ -41,7 +41,7 @@ use lb_config::{Config, Mode, Service};
 use lb_engine::{Event, KernelTables, Op};
 use lb_host::process::descriptor_store;
 use lb_host::process::open_files::{self, ConnectionBudget};
-use lb_kernel::firewall::ListenerFilter;
+use lb_kernel::firewall::{Detours, ListenerFilter};
 use lb_kernel::flows::{Connection, ConnectionFilter};
 use lb_kernel::quiet::QuietOrders;
 use lb_kernel::sockets::ProxyHook;
@@ -82,6 +82,8 @@ struct Shared {
     log: Arc<LogBuffer>,
     registries: Vec<Arc<Registry>>,
     quiet_orders: Mutex<QuietOrders>,
+    /// `None` if the kernel's services have no listeners.
+    detours: Option<Detours>,
 }
 
 impl Shared {
@@ -123,10 +125,13 @@ impl Proxy {
     pub fn start(
         installed: KernelTables,
         mut inheritance: Inheritance,
-        (hook, filter): (Option<ProxyHook>, Option<ListenerFilter>),
+        (hook, filter, detours): (Option<ProxyHook>, Option<ListenerFilter>, Option<Detours>),
         events: mpsc::Sender<Event>,
     ) -> io::Result<(Self, WaitingClients)> {
-        let local_listeners = hook.as_ref().map(listen_for_local_clients);
+        let local_listeners = hook
+            .as_ref()
+            .filter(|hook| hook.steers())
+            .map(listen_for_local_clients);
         let policy = Arc::new(Policy::new(installed, hook));
         let listeners = std::mem::take(&mut inheritance.listeners);
         let inherited = inheritance.adopt(&policy);
@@ -151,6 +156,7 @@ impl Proxy {
             log: Arc::default(),
             registries: (0..threads).map(|_| Arc::default()).collect(),
             quiet_orders: Mutex::default(),
+            detours,
         });
         let pipes = (budget.pipes / threads).min(relay::PIPES_MAX);
         let mut workers = Vec::new();
@@ -241,7 +247,7 @@ impl Proxy {
         self.update_host(config);
     }
 
-    /// Accepts the connections of exactly the proxied services in `config`. Must be called after its
+    /// Accepts the connections of exactly the services in `config`. Must be called after its
     /// plan is applied. Open connections are not affected.
     pub fn listen(&mut self, config: &Config) {
         let (opened, missing) = self.open_listeners(config);
@@ -264,8 +270,8 @@ impl Proxy {
         }
         let settings = self.shared.settings();
         let services = self.listeners.iter();
-        let services = services.filter(|&(&listen, _)| settings.of(listen).is_proxied);
-        for (_, listener) in services.clone() {
+        let proxied = (services.clone()).filter(|&(&listen, _)| settings.of(listen).is_proxied);
+        for (_, listener) in proxied {
             ListenerFilter::detach(listener);
         }
         let services = services.map(|(&listen, listener)| (Listening::Service(listen), listener));
@@ -401,6 +407,11 @@ impl ProxyReader {
     /// Returns the tables and counters.
     pub fn policy(&self) -> &Policy {
         &self.0.policy
+    }
+
+    /// Returns the counts of the connections that the proxy has taken for the kernel path.
+    pub fn detours(&self) -> Option<&Detours> {
+        self.0.detours.as_ref()
     }
 
     /// Returns the records for the connection log.

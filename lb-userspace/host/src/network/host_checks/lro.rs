@@ -4,23 +4,15 @@
 //! lost. The kernel switches LRO off for its own forwarding and for XDP, but not for TC programs. lb
 //! does not change the setting, because many drivers then take the link down for seconds.
 
-use std::io;
-use std::os::fd::AsRawFd as _;
-use std::os::unix::net::UnixDatagram;
-
 use lb_api::{Concern, Urgency};
 
+use crate::network::driver;
 use crate::network::nics::{Nic, Nics};
-
-/// ETHTOOL_GFLAGS.
-const GET_FLAGS: u32 = 0x25;
-/// ETH_FLAG_LRO.
-const LRO: u32 = 1 << 15;
 
 /// Returns a message for each NIC with LRO among `interfaces` and the NICs below them.
 pub(super) fn check(nics: &Nics, interfaces: &[String]) -> Vec<Concern> {
     concerns(nics, interfaces, |name| {
-        offload_flags(name).is_ok_and(|flags| flags & LRO != 0)
+        driver::has_feature(name, driver::LRO)
     })
 }
 
@@ -43,27 +35,6 @@ fn concerns(nics: &Nics, interfaces: &[String], has_lro: impl Fn(&str) -> bool) 
     concerns
 }
 
-fn offload_flags(name: &str) -> io::Result<u32> {
-    // `struct ethtool_value`: the command, and the result.
-    let mut value = [GET_FLAGS, 0];
-    let mut request = libc::ifreq {
-        ifr_name: [0; libc::IFNAMSIZ],
-        ifr_ifru: libc::__c_anonymous_ifr_ifru {
-            ifru_data: value.as_mut_ptr().cast(),
-        },
-    };
-    let name_field = &mut request.ifr_name[..libc::IFNAMSIZ - 1];
-    for (field, byte) in name_field.iter_mut().zip(name.bytes()) {
-        *field = byte as libc::c_char;
-    }
-    let socket = UnixDatagram::unbound()?;
-    // SAFETY: the name ends with a NUL. The kernel writes only to `value`, which outlives the call.
-    match unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) } {
-        0 => Ok(value[1]),
-        _ => Err(io::Error::last_os_error()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -80,12 +51,5 @@ mod tests {
         let found = concerns(&nics, &["bond0".to_owned()], |name| name != "bond0");
         let fixes: Vec<&str> = found.iter().map(|concern| concern.mend.as_str()).collect();
         assert_eq!(fixes, ["Run `ethtool -K eth0 lro off`."]);
-    }
-
-    #[test]
-    fn the_flags_are_read_from_the_kernel() {
-        assert_eq!(offload_flags("lo").unwrap() & LRO, 0);
-        let error = offload_flags("no-such-nic").unwrap_err();
-        assert_eq!(error.raw_os_error(), Some(libc::ENODEV));
     }
 }

@@ -71,7 +71,7 @@ impl MissedClients {
         }
         let (v4, v6) = (SynSocket::<Ipv4>::open()?, SynSocket::<Ipv6>::open()?);
         loop {
-            let listeners = settings.borrow_and_update().listeners.clone();
+            let listeners = settings.borrow_and_update().exclusive_listeners.clone();
             let host = Arc::clone(&nics.borrow_and_update());
             let ports = listeners.iter().map(SocketAddr::port).collect();
             let ignored = ignored_nics(&host, &interfaces);

@@ -14,7 +14,11 @@ use crate::network::nics::{Nic, Nics};
 /// Returns a message for each interface that lb is not attached to, but that answers ARP requests
 /// in the same network as one of lb's interfaces.
 pub(super) fn check(nics: &Nics, settings: &Settings) -> Vec<Concern> {
-    if !settings.listeners.iter().any(|listen| listen.is_ipv4()) {
+    if !settings
+        .exclusive_listeners
+        .iter()
+        .any(|listen| listen.is_ipv4())
+    {
         return Vec::new();
     }
     let is_other =

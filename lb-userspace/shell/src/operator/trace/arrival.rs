@@ -16,6 +16,8 @@ pub(super) struct Host<'a> {
     /// The configured cgroup. Its programs are served in `connect()`.
     pub(super) cgroup: Option<&'a str>,
     pub(super) obeys_firewall: bool,
+    /// True if the proxy serves the clients behind other NICs.
+    pub(super) has_fallback: bool,
     pub(super) missed_clients: &'a MissedClients,
 }
 
@@ -32,6 +34,11 @@ pub(super) fn apply_arrival(trace: &mut Trace, route: ClientRoute, host: &Host<'
         step: step.to_owned(),
         found,
     };
+    if host.has_fallback {
+        let found = format!("the host's route to {client} uses {name}, where the proxy steps in");
+        trace.steps.push(step("client", found));
+        return;
+    }
     // Behind a router, the packets of a client can take another way than the packets to the client.
     let is_neighbour = !route.has_gateway && !host.has_hook_in_network_of(client);
     if !is_neighbour && !host.missed_clients.includes(name) {

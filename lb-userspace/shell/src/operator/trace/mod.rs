@@ -114,6 +114,8 @@ impl Tracer {
                 interfaces: &config.interfaces,
                 cgroup: config.cgroup.cgroup(),
                 obeys_firewall: config.obeys_firewall(),
+                has_fallback: (config.services.values())
+                    .any(|it| it.listen == listen && config.serves_other_interfaces(it)),
                 missed_clients: &self.missed_clients,
             };
             arrival::apply_arrival(&mut trace, route, &host);

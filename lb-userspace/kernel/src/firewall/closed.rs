@@ -1,0 +1,80 @@
+//! Removes closed connections from the host's connection tracking. It has only seen their SYN, so it
+//! would count them for two more minutes, and `connlimit` would reject their clients.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixStream;
+use std::thread;
+use std::time::Duration;
+
+use aya::maps::{MapData, RingBuf};
+use lb_common::tables::flow::FlowKey;
+use lb_common::tables::layout::read_from;
+use lb_common::wire::addr::Ipv6;
+use lb_host::network::conntrack::{self, Conntrack};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use tracing::debug;
+
+use crate::tables::canonical_socket_address;
+
+/// Pause after each batch, which saves wakeups at high rates.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// The same on a host that tracks no connections.
+const IDLE_PAUSE: Duration = Duration::from_millis(100);
+
+/// The thread ends when this value is dropped.
+#[derive(Debug)]
+pub struct ConntrackCleaner {
+    _stop: UnixStream,
+}
+
+impl ConntrackCleaner {
+    /// Starts the thread that reads the ring buffer CLOSED.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn start(closed: RingBuf<MapData>) -> io::Result<Self> {
+        let (stop, stopped) = UnixStream::pair()?;
+        let thread = thread::Builder::new().name("conntrack".to_owned());
+        thread.spawn(move || {
+            if let Err(error) = run(closed, &stopped) {
+                debug!(%error, "cannot remove closed connections from connection tracking");
+            }
+        })?;
+        Ok(Self { _stop: stop })
+    }
+}
+
+fn run(mut closed: RingBuf<MapData>, stopped: &UnixStream) -> io::Result<()> {
+    let conntrack = Conntrack::open()?;
+    loop {
+        let files = [stopped.as_fd(), closed.as_fd()];
+        let mut files = files.map(|file| PollFd::new(file, PollFlags::POLLIN));
+        match poll(&mut files, PollTimeout::NONE) {
+            Ok(_) if files[0].any() == Some(true) => return Ok(()),
+            Ok(_) | Err(Errno::EINTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let mut connections = Vec::new();
+        while let Some(record) = closed.next() {
+            connections.extend(read_from(&record).map(addresses));
+        }
+        // A request would load the kernel's modules for connection tracking.
+        if conntrack::is_in_use() {
+            conntrack.remove(&connections)?;
+            thread::sleep(PAUSE);
+        } else {
+            thread::sleep(IDLE_PAUSE);
+        }
+    }
+}
+
+fn addresses(key: FlowKey<Ipv6>) -> (SocketAddr, SocketAddr) {
+    (
+        canonical_socket_address(key.source, key.source_port),
+        canonical_socket_address(key.destination, key.destination_port),
+    )
+}

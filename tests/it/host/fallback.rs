@@ -1,0 +1,191 @@
+//! With `firewall = "obey"`, the proxy serves the connections that the kernel path cannot take.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener};
+
+use lb_tests::balancer::{Balancer, Hook, WRITE_SERVICE};
+use lb_tests::fake::ReportedRole;
+use lb_tests::lab::address::{self, Family};
+use lb_tests::lab::{Lab, NIC, Namespace, Spec, firewall};
+use lb_tests::privileged;
+use lb_tests::traffic::Failure;
+use lb_tests::wait::wait_until;
+
+use crate::fixture::{
+    Echo, Site, WAIT_TIMEOUT, ip, patient_configuration, spec_for, test_each_hook_and_family,
+};
+
+const OTHER_PORT: u16 = 6000;
+
+fn connect(from: &Namespace, to: SocketAddr) -> Result<Echo, Failure> {
+    let any = SocketAddr::new(Family::of(to.ip()).unspecified(), 0);
+    let mut connection = from.enter(|| Echo::connect(any, to))?;
+    connection.ping()?;
+    Ok(connection)
+}
+
+fn expect_status(site: &Site, text: &str) {
+    let status = site.lb_output(&["status"]);
+    assert!(status.contains(text), "{status}");
+    assert!(!status.contains("has blocked"), "{status}");
+}
+
+test_each_hook_and_family!(
+    a_forwarded_port_shares_limits_and_resets,
+    check_forwarded_port
+);
+
+fn check_forwarded_port(hook: Hook, family: Family, what: &str) {
+    let builder = Site::builder().hook(hook).family(family);
+    let mut site = builder.with_descriptor_store().start_with(|configuration| {
+        configuration.write_service = "max_connections = 2".to_owned();
+    });
+    let (service, version) = (
+        family.write(),
+        if family == Family::V4 { "ip" } else { "ip6" },
+    );
+    let rules = format!(
+        "table inet forwards {{ chain early {{
+            type nat hook prerouting priority dstnat
+            tcp dport {OTHER_PORT} dnat {version} to {service}
+        }}; }}"
+    );
+    firewall::load(site.lab.balancer(), &rules).unwrap();
+    let forwarded = SocketAddr::new(service.ip(), OTHER_PORT);
+    let mut in_proxy = connect(site.client(), forwarded).unwrap();
+    let mut in_kernel = connect(site.client(), service).unwrap();
+    expect_status(&site, "kernel path: 1 redirected by a NAT rule");
+
+    assert!(site.balancer.terminate().unwrap().success());
+    site.balancer.start_process().unwrap();
+    site.wait_for_all_targets();
+    in_proxy.ping().unwrap();
+    in_kernel.ping().unwrap();
+    for to in [forwarded, service] {
+        assert!(
+            connect(site.client(), to).is_err(),
+            "{what}: over the limit"
+        );
+    }
+
+    site.set_role(1, ReportedRole::replica(2));
+    site.set_role(2, ReportedRole::leader(2));
+    site.wait_for_writer(Some(2));
+    assert_eq!(in_proxy.ping(), Err(Failure::Reset), "{what}");
+    site.wait_until_all_closed();
+}
+
+#[test]
+fn other_interfaces_and_this_host_are_served_unless_the_file_excludes_them() {
+    privileged!();
+    let spec = spec_for(Hook::Tc).clients(2);
+    let builder = Site::builder().spec(spec).hook(Hook::Tc);
+    let mut site = builder.start_with(|configuration| configuration.interfaces.clear());
+    let (host, client) = (site.lab.balancer().clone(), site.lab.clients()[1].clone());
+    ip(
+        &host,
+        &format!("link add late type veth peer eth7 netns {}", client.name()),
+    );
+    ip(&host, "address add 172.19.0.1/16 dev late");
+    ip(&host, "link set late up");
+    ip(&client, "address add 172.19.0.2/16 dev eth7");
+    ip(&client, "link set eth7 up");
+    ip(
+        &client,
+        &format!("route add {} via 172.19.0.1", address::VIP),
+    );
+    let results = || [&client, &host].map(|from| connect(from, address::WRITE.into()).err());
+    assert_eq!(results(), [None, None]);
+    expect_status(
+        &site,
+        "1 from an interface without the kernel program; 1 from this host",
+    );
+    let trace = site.balancer.trace("172.19.0.2", WRITE_SERVICE).unwrap();
+    assert_eq!(trace.outcome, "served");
+
+    const REFUSED: Option<Failure> = Some(Failure::Refused);
+    for (interfaces, top, service, expected) in [
+        (&[][..], "", "proxy_fallback = false", [REFUSED, REFUSED]),
+        (&[NIC], "", "", [REFUSED, None]),
+        (&[], "cgroup = \"none\"", "", [None, REFUSED]),
+    ] {
+        site.configuration.interfaces = interfaces.into();
+        site.configuration.top = top.to_owned();
+        site.configuration.write_service = service.to_owned();
+        site.balancer.write(&site.configuration).unwrap();
+        site.restart();
+        site.wait_for_all_targets();
+        assert_eq!(results(), expected, "{interfaces:?} {top} {service}");
+        site.connect().unwrap().ping().unwrap();
+    }
+}
+
+#[test]
+fn a_syn_that_the_host_delays_needs_no_retransmission() {
+    privileged!();
+    let site = Site::builder().hook(Hook::Tc).start();
+    firewall::drop_retransmitted_syns(site.client()).unwrap();
+    let host = site.lab.balancer();
+    ip(host, "link add shaper up type ifb");
+    for arguments in [
+        "qdisc add dev shaper root netem delay 2ms".to_owned(),
+        format!("qdisc add dev {NIC} clsact"),
+        format!(
+            "filter add dev {NIC} ingress u32 match u32 0 0 action mirred egress redirect dev shaper"
+        ),
+    ] {
+        let mut tc = std::process::Command::new("tc");
+        // Without netem, the shaper alone delays the SYN long enough.
+        let status = host.enter(|| tc.args(arguments.split(' ')).status());
+        assert!(status.unwrap().success() || arguments.contains("netem"));
+    }
+    for _ in 0..10 {
+        site.connect().unwrap().ping().unwrap();
+    }
+    expect_status(&site, "delayed by the host");
+}
+
+#[test]
+fn clients_of_the_other_address_family_are_served() {
+    privileged!();
+    let site = Site::start(|configuration| {
+        let listen = Family::V6.write();
+        configuration.read_service =
+            format!("[service.six]\nlisten = \"{listen}\"\npool = \"kv\"\nroute = \"leader\"");
+    });
+    let is_served = || connect(site.client(), Family::V6.write()).is_ok();
+    assert!(
+        wait_until(WAIT_TIMEOUT, is_served),
+        "{}",
+        site.balancer.output()
+    );
+}
+
+test_each_hook_and_family!(the_previous_program_keeps_its_sessions, check_takeover);
+
+/// As after a soft stop of HAProxy.
+fn check_takeover(hook: Hook, family: Family, what: &str) {
+    let lab = Lab::new(&hook.adapt_spec(Spec::for_test(1))).unwrap();
+    let (host, service) = (lab.balancer(), family.write());
+    let options = if family == Family::V4 { "" } else { " nodad" };
+    ip(
+        host,
+        &format!("address add {} dev {NIC}{options}", service.ip()),
+    );
+    let listener = host.enter(|| TcpListener::bind(service)).unwrap();
+    let any = SocketAddr::new(family.unspecified(), 0);
+    let client = lab.client().enter(|| Echo::connect(any, service)).unwrap();
+    let (mut server, _) = listener.accept().unwrap();
+    drop(listener);
+    let mut configuration = patient_configuration(&lab, family);
+    configuration.hook = hook;
+    let mut balancer = Balancer::start(&lab, &configuration).unwrap();
+    balancer
+        .wait_for_status("the start", WAIT_TIMEOUT, |_| true)
+        .unwrap();
+    client.stream().write_all(b"x").unwrap();
+    server.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    server.read_exact(&mut [0]).expect(what);
+    server.write_all(b"y").unwrap();
+    client.stream().read_exact(&mut [0]).expect(what);
+}
