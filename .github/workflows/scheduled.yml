@@ -24,6 +24,7 @@ jobs:
           - bench
           - containers
           - d-engine
+          - drivers
           - kernels
           - old-upgrades
           - oldest-kernel

@@ -25,6 +25,8 @@ pub struct Repository {
     state: Option<PathBuf>,
     /// The only list of sources. `None` for the sources of this machine.
     sources: Option<PathBuf>,
+    /// The release whose packages are preferred. With it, the installed packages count.
+    preferred: Option<String>,
 }
 
 impl Repository {
@@ -33,6 +35,7 @@ impl Repository {
         architecture: Architecture::HOST,
         state: None,
         sources: None,
+        preferred: None,
     };
 
     /// Returns the packages of `architecture`, with the lists of this machine if they have them.
@@ -50,12 +53,27 @@ impl Repository {
             architecture,
             state: Some(directory.join("apt")),
             sources: None,
+            preferred: None,
         }
     }
 
     /// Returns the packages of another release of Debian, from the mirror that this machine uses.
     /// Downloads their lists to `state`. The lists and the sources of this machine do not change.
     pub fn of_release(release: &str, state: &Path) -> Result<Self> {
+        Self::of_releases(&[release], None, state)
+    }
+
+    /// Like [`Self::of_release`], for this machine's release with its backports.
+    pub fn with_backports(state: &Path) -> Result<Self> {
+        let system = fs::read_to_string("/etc/os-release")?;
+        let mut lines = system.lines();
+        let release = lines.find_map(|line| line.strip_prefix("VERSION_CODENAME="));
+        let release = release.context("/etc/os-release names no release")?;
+        let backports = format!("{release}-backports");
+        Self::of_releases(&[release, &backports], Some(backports.clone()), state)
+    }
+
+    fn of_releases(releases: &[&str], preferred: Option<String>, state: &Path) -> Result<Self> {
         let mirror = Self::HOST.with_lists(|| {
             let mut targets = apt();
             targets.args(["indextargets", "--format", "$(REPO_URI)", "Label: Debian"]);
@@ -65,14 +83,14 @@ impl Repository {
         })?;
         let sources = state.join("sources.list");
         fs::create_dir_all(state)?;
-        fs::write(
-            &sources,
-            format!("deb [signed-by={KEYRING}] {mirror} {release} main\n"),
-        )?;
+        let line = |release| format!("deb [signed-by={KEYRING}] {mirror} {release} main\n");
+        fs::write(&sources, releases.iter().map(line).collect::<String>())?;
+
         let repository = Self {
             architecture: Architecture::HOST,
             state: Some(state.to_owned()),
             sources: Some(sources),
+            preferred,
         };
         repository.update_separate_lists(state)?;
         Ok(repository)
@@ -140,7 +158,10 @@ impl Repository {
         let (state, name) = (state.display(), self.architecture.debian_name());
         let mut options = vec![
             format!("-oDir::State::Lists={state}/lists"),
-            format!("-oDir::State::status={state}/status"),
+            match &self.preferred {
+                Some(release) => format!("-oAPT::Default-Release={release}"),
+                None => format!("-oDir::State::status={state}/status"),
+            },
             format!("-oDir::Cache={state}/cache"),
             format!("-oAPT::Architecture={name}"),
             format!("-oAPT::Architectures={name}"),

@@ -141,6 +141,7 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
         | Suite::Endurance
         | Suite::Upgrade
         | Suite::OldUpgrades
+        | Suite::Drivers
         | Suite::Kernels => Vec::new(),
         Suite::Lab => vec![TMUX],
         // Its other packages are only unpacked.

@@ -33,6 +33,8 @@ use crate::wait::SLOWNESS_VARIABLE;
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/kernels");
 /// The tools that `cargo xtask test arm64` has unpacked.
 const ARM64_TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/arm64/kernels/tools");
+/// The kernel and the tools that `cargo xtask test drivers` has unpacked.
+const DRIVERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/drivers");
 /// Programs that the lab uses and that busybox does not replace.
 const PROGRAMS: [&str; 5] = ["ip", "tc", "ethtool", "nft", "xdpdump"];
 /// Maximum time that the virtual machine may run without printing anything.
@@ -56,6 +58,8 @@ pub struct Machine {
     processor: Processor,
     /// The directory with the files of the machine. `None` if it gets programs of the host.
     root: Option<PathBuf>,
+    /// QEMU's models of the network cards. They are only connected to each other.
+    cards: Vec<&'static str>,
 }
 
 impl Machine {
@@ -72,8 +76,21 @@ impl Machine {
             tools: Path::new(DIRECTORY).join("tools"),
             processor: Processor::like_host(),
             root: None,
+            cards: Vec::new(),
         };
         machine.check_files("oldest-kernel")
+    }
+
+    /// Uses a kernel with drivers, and has these network `cards` on one hub.
+    pub fn with_cards(cards: &[&'static str]) -> Result<Self> {
+        let machine = Self {
+            kernel: Path::new(DRIVERS).join("kernel"),
+            tools: Path::new(DRIVERS).join("tools"),
+            processor: Processor::like_host(),
+            root: None,
+            cards: cards.into(),
+        };
+        machine.check_files("drivers")
     }
 
     /// Uses the arm64 kernel in the directory `kernel`, and the programs and libraries in `root`.
@@ -84,6 +101,7 @@ impl Machine {
             tools: ARM64_TOOLS.into(),
             processor: Processor::arm64(processor),
             root: Some(root),
+            cards: Vec::new(),
         };
         machine.check_files("arm64")
     }
@@ -122,6 +140,10 @@ impl Machine {
         qemu.args(self.processor.emulation);
         qemu.args(["-cpu", &self.processor.model]);
         qemu.args(["-smp", "2", "-nic", "none", "-no-reboot"]);
+        for (number, card) in self.cards.iter().enumerate() {
+            qemu.args(["-netdev", &format!("hubport,id=n{number},hubid=0")]);
+            qemu.args(["-device", &format!("{card},netdev=n{number},romfile=")]);
+        }
         qemu.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut qemu = KillOnDrop(qemu.spawn().context("cannot start QEMU")?);
         let lines = read_lines(qemu.0.stdout.take().context("QEMU has no stdout")?);

@@ -76,6 +76,20 @@ const MODULES: [&str; 45] = [
     "net_failover",
     "virtio_net",
 ];
+/// Further modules for the suite `drivers`.
+const DRIVERS: [&str; 11] = [
+    "e1000",
+    "dca",
+    "i2c-algo-bit",
+    "igb",
+    "vmxnet3",
+    "tls",
+    "bonding",
+    "garp",
+    "mrp",
+    "8021q",
+    "nf_conntrack_netlink",
+];
 /// The file in a kernel's directory that lists the [`MODULES`] at the time it was unpacked.
 const MODULE_LIST: &str = "modules.txt";
 
@@ -84,6 +98,7 @@ const MODULE_LIST: &str = "modules.txt";
 pub struct KernelStore {
     directory: PathBuf,
     repository: Repository,
+    modules: Vec<&'static str>,
 }
 
 impl KernelStore {
@@ -92,7 +107,31 @@ impl KernelStore {
         Self {
             directory,
             repository,
+            modules: MODULES.into(),
         }
+    }
+
+    /// Provides a kernel with the drivers of network cards, and a QEMU that emulates these cards, in
+    /// `target/drivers`.
+    pub fn fetch_for_drivers(workspace: &Workspace) -> Result<()> {
+        let mut store = Self::new(workspace.output_directory("drivers"), Repository::HOST);
+        store.modules.extend(DRIVERS);
+        let tools = store.directory.join("tools");
+        fs::create_dir_all(&tools)?;
+        // igb needs QEMU 8.
+        if !tools.join("qemu").exists() {
+            let backports = Repository::with_backports(&store.directory.join("apt"))?;
+            store.unpack_qemu(&backports, &tools)?;
+        }
+        store.fetch_tools()?;
+        let kernel = store.fetch_one(Architecture::HOST.debian_name(), |names| {
+            let has_cards = |name: &&String| !name.contains("-cloud-") && !name.contains("-rt-");
+            names.iter().rfind(has_cards)
+        })?;
+        replace_link(
+            Path::new(name_of(&kernel)?),
+            &store.directory.join("kernel"),
+        )
     }
 
     /// Returns the store with the kernels for the architecture of this machine.
@@ -119,11 +158,16 @@ impl KernelStore {
         if let Some(installed) = which(&format!("qemu-system-{}", guest.linux_name())) {
             return replace_link(&installed, &link);
         }
+        self.unpack_qemu(&Repository::HOST, tools)
+    }
+
+    fn unpack_qemu(&self, repository: &Repository, tools: &Path) -> Result<()> {
+        let (guest, link) = (self.repository.architecture, tools.join("qemu"));
         let package = match guest {
             Architecture::Amd64 => "qemu-system-x86",
             Architecture::Arm64 => "qemu-system-arm",
         };
-        unpack_tool(&Repository::HOST, package, tools)?;
+        unpack_tool(repository, package, tools)?;
         let script = QEMU_SCRIPT.replace("HOST", Architecture::HOST.linux_name());
         let _ = fs::remove_file(&link);
         fs::write(&link, script.replace("GUEST", guest.linux_name()))?;
@@ -201,14 +245,14 @@ impl KernelStore {
     fn fetch(&self, package: &str) -> Result<PathBuf> {
         let kernel = self.directory.join(directory_name(package));
         let modules = fs::read_to_string(kernel.join(MODULE_LIST)).unwrap_or_default();
-        if !modules.lines().eq(MODULES) {
+        if !modules.lines().eq(self.modules.iter().copied()) {
             let downloads = self.directory.join("downloads");
             step(format!("fetching {package}"), || {
                 let [file] = &self.repository.download(&[package], &downloads)?[..] else {
                     bail!("apt-get did not download exactly one file");
                 };
                 let new = downloads.join("kernel");
-                unpack_kernel(file, &new)?;
+                unpack_kernel(file, &new, &self.modules)?;
                 recreate_directory(&kernel)?;
                 // Rename the directory last, so that a kernel in the store is always complete.
                 Ok(fs::rename(new, &kernel)?)
@@ -228,7 +272,7 @@ impl KernelStore {
         })?;
         let kernel = self.directory.join("files").join(name);
         if file.extension().is_some_and(|end| end == "deb") {
-            unpack_kernel(file, &kernel)?;
+            unpack_kernel(file, &kernel, &self.modules)?;
         } else {
             recreate_directory(&kernel)?;
             fs::copy(file, kernel.join("vmlinuz"))?;
@@ -272,7 +316,7 @@ fn oldest_and_newest(packages: Vec<String>) -> Vec<String> {
 }
 
 /// Extracts the kernel and the modules for a lab from a package.
-fn unpack_kernel(package: &Path, kernel: &Path) -> Result<()> {
+fn unpack_kernel(package: &Path, kernel: &Path, modules: &[&str]) -> Result<()> {
     recreate_directory(kernel)?;
     let mut archive = Command::new("dpkg-deb")
         .arg("--fsys-tarfile")
@@ -286,7 +330,7 @@ fn unpack_kernel(package: &Path, kernel: &Path) -> Result<()> {
         .arg("-C")
         .arg(kernel);
     tar.arg("./boot/vmlinuz-*");
-    tar.args(MODULES.map(|module| format!("*/{module}.ko*")));
+    tar.args(modules.iter().map(|module| format!("*/{module}.ko*")));
     // tar reports an error for modules that are built into the kernel. Ignore it.
     tar.stderr(Stdio::null());
     tar.stdin(archive.stdout.take().context("dpkg-deb has no stdout")?);
@@ -296,7 +340,7 @@ fn unpack_kernel(package: &Path, kernel: &Path) -> Result<()> {
         "{} is not a kernel package",
         package.display()
     );
-    Ok(fs::write(kernel.join(MODULE_LIST), MODULES.join("\n"))?)
+    Ok(fs::write(kernel.join(MODULE_LIST), modules.join("\n"))?)
 }
 
 /// Creates a symbolic link, and replaces an existing one.

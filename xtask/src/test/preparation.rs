@@ -123,6 +123,11 @@ fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     if suites.contains(&Suite::Acceptance) || suites.contains(&Suite::OldestKernel) {
         kernels::prepare(workspace);
     }
+    if suites.contains(&Suite::Drivers)
+        && let Err(error) = kernels::KernelStore::fetch_for_drivers(workspace)
+    {
+        eprintln!("xtask: lb cannot be tested with the drivers of network cards: {error:#}");
+    }
     if needs_package(suites) {
         clean_debian::install(workspace)?;
     }

@@ -42,6 +42,8 @@ pub enum Suite {
     Bench,
     /// packet capture and the host's own clients, on Debian's oldest kernel
     OldestKernel,
+    /// native XDP on igb, vmxnet3 and virtio, and TC on a bond with a VLAN, in an emulator
+    Drivers,
     /// each hook on Debian's kernels; up to ten minutes for each kernel
     Kernels,
     /// the packages for arm64, on Debian's kernels with 4 and 16 KiB pages in an emulator
@@ -104,6 +106,7 @@ impl Suite {
             | Self::OldUpgrades
             | Self::Bench
             | Self::OldestKernel
+            | Self::Drivers
             | Self::Kernels
             | Self::Arm64 => 1,
         }

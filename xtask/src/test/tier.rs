@@ -37,6 +37,7 @@ impl Tier {
             | Suite::Containers
             | Suite::Bench
             | Suite::OldestKernel
+            | Suite::Drivers
             | Suite::Kernels
             | Suite::Arm64 => Self::All,
         }
