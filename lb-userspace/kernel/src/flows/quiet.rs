@@ -192,7 +192,6 @@ impl<A: Family> Watches<A> {
             // A CPU may have read the old generation, and not have stored its packet yet. Without
             // this pause, that request would reach the server, and its client would get a FIN.
             thread::sleep(HOLD_TIME);
-            let mut outbox = Outbox::default();
             for (keys @ [key, _], order) in &held {
                 let Some(watch) = self.0.get_mut(key) else {
                     continue;
@@ -201,13 +200,15 @@ impl<A: Family> Watches<A> {
                 if sample.is_some_and(|sample| watch.update(key, sample, order)) && order.take_one()
                 {
                     flows.mark_closed_quietly(keys);
+                    // From now on, a request fails, so the FINs must not wait for the other connections.
+                    let mut outbox = Outbox::default();
                     // If this fails, the next sweep sends the FINs.
                     let _ = add_fins(flows, (key, &watch.flow), &watch.target, peers, &mut outbox);
+                    sender.send(&outbox);
                 } else {
                     flows.replace_generation(keys, Generation::HELD, watch.flow.generation);
                 }
             }
-            sender.send(&outbox);
         }
     }
 }
