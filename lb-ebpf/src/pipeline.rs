@@ -13,7 +13,8 @@ use lb_common::policy::firewall::{Judgment, judge, judged_service};
 use lb_common::policy::steer::{self, PacketContext, PolicySteps};
 use lb_common::policy::{connection_log, fragment, icmp, relay};
 use lb_common::tables::SharedTables as _;
-use lb_common::tables::verdict::{Reason, Verdict};
+use lb_common::tables::flow::Direction;
+use lb_common::tables::verdict::{PacketAction, Reason, Verdict};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_common::wire::eth::EthernetHeader;
 use lb_common::wire::tcp::Flags;
@@ -118,6 +119,9 @@ where
     if !admission::is_admission() {
         report_to_queue::<A, P>(packet, context);
     }
+    if firewall::is_obeyed() {
+        report_reset(context);
+    }
     if context.has_new_options != 0 {
         write_options::<A, P>(packet, context);
     }
@@ -183,6 +187,21 @@ fn report_close<A: AddressFamily, P: Packet>(packet: &mut P) -> bool {
     };
     context.segment.key = headers.key();
     firewall::report_close(&context.segment.key)
+}
+
+/// Like [`report_close`], if the client gets a RST: it will then send no FIN.
+#[inline(never)]
+fn report_reset<A: AddressFamily>(context: &PacketContext<A>) -> bool {
+    let is_from_server = context.verdict.direction == Direction::Reply;
+    match context.verdict.action() {
+        PacketAction::Reset => firewall::report_close(&context.segment.key),
+        PacketAction::Transmit
+            if is_from_server && context.segment.flags.intersects(Flags::RST) =>
+        {
+            firewall::report_close(&context.rewrite.to.reversed())
+        }
+        _ => false,
+    }
 }
 
 /// Passes a packet of an unknown connection to the host if it belongs to a socket: one of the proxy,

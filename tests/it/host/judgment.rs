@@ -50,8 +50,15 @@ fn a_waiting_client_counts_once_against_a_rate_limit() {
 test_each_hook_and_family!(a_connection_limit_counts_open_connections, check_limit);
 
 fn check_limit(hook: Hook, family: Family, what: &str) {
-    let site = Site::builder().hook(hook).family(family).start();
+    let mut site = Site::builder().hook(hook).family(family).start();
     reject(&site, "ct count over 2");
+    site.set_role(1, ReportedRole::replica(1));
+    site.wait_for_writer(None);
+    for _ in 0..3 {
+        assert_eq!(site.connect().err(), Some(Failure::Refused), "{what}");
+    }
+    site.set_role(1, ReportedRole::leader(2));
+    site.wait_for_writer(Some(1));
     for _ in 0..3 {
         let mut open = Vec::new();
         let has_both = || {
