@@ -11,10 +11,12 @@ use lb_common::datapath::PacketResult;
 use lb_common::policy::context::PacketContext;
 use lb_common::tables::queue::{Admission, AdmissionTarget, ReservedIndex};
 use lb_common::tables::tried::TriedServers;
+use lb_common::tables::variables;
 use lb_common::tables::verdict::{Reason, Verdict};
 
 use crate::kernel;
-use crate::maps::{ADMISSION, RESERVED};
+use crate::maps::variable;
+use crate::tables::read;
 
 /// Nonzero if this copy of the program admits connections from the queue.
 #[unsafe(no_mangle)]
@@ -49,7 +51,7 @@ pub fn refuse_instead_of_waiting<A>(context: &mut PacketContext<A>) {
 #[inline(always)]
 pub fn store_target(verdict: &Verdict) {
     if is_admission()
-        && let Some(stored) = ADMISSION.get_ptr_mut(0)
+        && let Some(stored) = variable(variables::ADMISSION)
     {
         let target = AdmissionTarget {
             target: verdict.target,
@@ -75,8 +77,5 @@ pub fn reserved(index: ReservedIndex) -> u32 {
     if !is_admission() {
         return 0;
     }
-    RESERVED
-        .get_ptr(index.0)
-        // SAFETY: the element exists as long as the map, and is stored as a whole word.
-        .map_or(0, |count| unsafe { count.read_volatile() })
+    read(variables::reserved(index))
 }

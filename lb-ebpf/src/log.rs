@@ -10,37 +10,25 @@ use lb_common::tables::flow::Direction;
 use lb_common::tables::log::{
     ConnectionRecord, ENDED_BYTES, EndKind, EndedConnection, LogSampling,
 };
+use lb_common::tables::variables;
 
 use crate::features::{self, FeatureSet};
 use crate::maps::{ENDED, LINES};
+use crate::tables::read;
 
-/// Which connections are logged. The agent changes this static while the program runs by
-/// overwriting the map `.data`, so that section must contain no other static. The compiler sees no
-/// code that changes the static, so it could place it in a read-only section if `link_section` were
-/// missing.
-#[unsafe(no_mangle)]
-#[unsafe(link_section = ".data")]
-static mut LOGGED: LogSampling = LogSampling::OFF;
-
-/// Returns true if data about open connections must be recorded. This is called for every packet,
-/// so it only reads one word.
+/// Returns true if data about open connections must be recorded.
 #[inline(always)]
 pub fn tracks_connections() -> bool {
-    features::has(FeatureSet::CONNECTION_LOG)
-        // SAFETY: the static is valid, and the word is stored as a whole. Volatile, because the
-        // agent changes it, which the compiler cannot see.
-        && unsafe { core::ptr::read_volatile(&raw const LOGGED.ended) != 0 }
+    log_sampling().ended != 0
 }
 
 /// See [`lb_common::tables::SharedTables::log_sampling`].
 #[inline(always)]
 pub fn log_sampling() -> LogSampling {
-    if !features::has(FeatureSet::CONNECTION_LOG) {
-        return LogSampling::OFF;
+    match features::has(FeatureSet::CONNECTION_LOG) {
+        true => read(variables::LOGGED),
+        false => LogSampling::OFF,
     }
-    // SAFETY: the static is valid, and each of its words is stored as a whole. Volatile, because
-    // the agent changes it, which the compiler cannot see.
-    unsafe { core::ptr::read_volatile(&raw const LOGGED) }
 }
 
 /// An entry of RECORDS.

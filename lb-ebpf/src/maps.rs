@@ -2,6 +2,9 @@
 //!
 //! Sizes are upper limits or defaults. The agent sets the sizes of the large maps from its
 //! configuration, before it loads the program.
+//!
+//! A program can only refer to 64 maps. So a new small array belongs into [`VARIABLES`], and a new map
+//! with addresses serves both families, with IPv4 addresses mapped to IPv6.
 
 use core::mem::ManuallyDrop;
 
@@ -17,21 +20,21 @@ use lb_common::tables::filter::AddressFilter;
 use lb_common::tables::firewall::JudgedSyn;
 use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow};
 use lb_common::tables::flow_buckets::{FlowBucket, FlowElement, TableControl};
-use lb_common::tables::layout::{MAC_CACHE_CAPACITY, MACS_CAPACITY};
+use lb_common::tables::layout::{MACS_CAPACITY, Pod};
 use lb_common::tables::limit::{CLIENTS_CAPACITY, SourceState};
 use lb_common::tables::link::LinkMtu;
 use lb_common::tables::log::{ConnectionRecord, ENDED_BYTES, LogCounters};
-use lb_common::tables::peers::{NextPeer, PEER_NICS_CAPACITY, SENDERS_CAPACITY, Tag};
+use lb_common::tables::peers::{NextPeer, PEER_NICS_CAPACITY, Tag};
 use lb_common::tables::proxy::{Host, Origin};
-use lb_common::tables::queue::{AdmissionTarget, RECENT_SYNS_CAPACITY, RecentSyns, WaitingUntil};
+use lb_common::tables::queue::{RECENT_SYNS_CAPACITY, RecentSyns};
 use lb_common::tables::service::{
     Listener, PREFIXES_CAPACITY, Prefix, Rule, Service, ServiceId, SourceKey,
 };
 use lb_common::tables::socket::{SocketCookie, SteeredSocket};
 use lb_common::tables::socket_cells::{CELLS, SocketCell};
-use lb_common::tables::target::{Generation, Hop, Load, SNATS_CAPACITY, Snat, Target, TargetId};
-use lb_common::tables::timeouts::Timeouts;
+use lb_common::tables::target::{Generation, Load, SNATS_CAPACITY, Snat, Target, TargetId};
 use lb_common::tables::trace::Trace;
+use lb_common::tables::variables::{self, Element, Variable};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_common::wire::fragment::FragmentKey;
 
@@ -73,9 +76,6 @@ family_maps! {
     /// The buckets of FLOWS.
     flow_buckets, FLOW_LINES: Array<FlowElement<A>> = Array::with_max_entries(1 << 18, MMAPABLE);
     flow_control, FLOW_CONTROL: Array<TableControl> = Array::with_max_entries(1, MMAPABLE);
-    /// Connections that have changed: see [`lb_common::tables::replication::change_index`]. The
-    /// agent sets the size.
-    changes, CHANGES: Array<u64> = Array::with_max_entries(1, MMAPABLE);
     /// FLOWS of an older release. The connections that it holds stay there until they end.
     older_flows, FLOWS: HashMap<FlowKey<A>, Flow<A>> = HashMap::with_max_entries(1, 0);
     /// The buckets of PENDING.
@@ -101,14 +101,9 @@ family_maps! {
     sockets, SOCKETS: HashMap<SocketCookie, SteeredSocket<A>> =
         HashMap::with_max_entries(1 << 16, NO_PREALLOC);
     socket_cells, SOCKET_CELLS: Array<SocketCell<A>> = Array::with_max_entries(CELLS, MMAPABLE);
-    /// The ports of fragmented packets. An entry is only needed until the last fragment arrives.
-    fragments, FRAGMENTS: LruHashMap<FragmentKey<A>, [u16; 2]> =
-        LruHashMap::with_max_entries(1 << 10, 0);
     /// The context for replicated connections. It is separate, because packets can interrupt the
     /// program that adds them.
     replicated, REPLICATED: PerCpuArray<PacketContext<A>> = PerCpuArray::with_max_entries(1, 0);
-    /// The servers, and with the port 0, the source addresses for NAT. The agent sets the size.
-    nat_endpoints, NAT_ENDS: HashMap<Listener<A>, u8> = HashMap::with_max_entries(1, NO_PREALLOC);
     /// The result of a dry run.
     traces, TRACES: Array<Trace<A>> = Array::with_max_entries(1, 0);
     /// This host and its proxy.
@@ -145,6 +140,28 @@ impl CpuVariable {
 static CPU_STATE: PerCpuArray<CpuVariable> =
     PerCpuArray::with_max_entries(CpuVariable::BUDGETS + Urgency::COUNT, 0);
 
+/// Returns the element of a variable. It exists as long as the map.
+#[inline(always)]
+pub fn variable<T: Pod>(variable: Variable<T>) -> Option<*mut T> {
+    let element = VARIABLES.get_ptr_mut(variable.index());
+    element.map(<*mut Element>::cast)
+}
+
+/// See [`variables`].
+#[map]
+static VARIABLES: Array<Element> = Array::with_max_entries(variables::CAPACITY, 0);
+
+/// Connections that have changed: see [`lb_common::tables::replication::change_index`]. The agent
+/// sets the size.
+#[map]
+pub static CHANGES: Array<u64> = Array::with_max_entries(1, MMAPABLE);
+/// The ports of fragmented packets. An entry is only needed until the last fragment arrives.
+#[map]
+pub static FRAGMENTS: LruHashMap<FragmentKey<Ipv6>, [u16; 2]> =
+    LruHashMap::with_max_entries(1 << 11, 0);
+/// The servers, and with the port 0, the source addresses for NAT. The agent sets the size.
+#[map]
+pub static NAT_ENDS: HashMap<Listener<Ipv6>, u8> = HashMap::with_max_entries(1, NO_PREALLOC);
 /// The features that the tables may need. No program reads this map: it is for the next agent.
 #[map]
 pub static FEATURES: Array<FeatureSet> = Array::with_max_entries(1, 0);
@@ -157,10 +174,6 @@ pub static ADDRESSES: Array<AddressFilter> = Array::with_max_entries(1, 0);
 /// fills it at startup.
 #[map]
 pub static MACS: HashMap<u64, u32> = HashMap::with_max_entries(MACS_CAPACITY, 0);
-/// Keys of MACS, each at its [`mac_cache_index`](lb_common::tables::layout::mac_cache_index), so
-/// that most packets need no lookup in that hash map. Not adopted.
-#[map]
-pub static MAC_CACHE: Array<u64> = Array::with_max_entries(MAC_CACHE_CAPACITY, 0);
 /// The MTUs of the NICs, each at its [`LinkMtu::index`].
 #[map]
 pub static LINK_MTUS: Array<LinkMtu> = Array::with_max_entries(LinkMtu::CAPACITY, 0);
@@ -173,10 +186,6 @@ pub static DELIVERIES: Array<Tag> = Array::with_max_entries(TargetId::CAPACITY, 
 /// The next balancer in the ring, by the index of the NIC on which a packet arrives.
 #[map]
 pub static NEXT_PEERS: HashMap<u32, NextPeer> = HashMap::with_max_entries(PEER_NICS_CAPACITY, 0);
-/// The way back to clients whose packets were relayed, each at its
-/// [`sender_index`](lb_common::tables::peers::sender_index).
-#[map]
-pub static SENDERS: Array<Hop> = Array::with_max_entries(SENDERS_CAPACITY, 0);
 /// Targets in the slots of all services, and their packed tables. The agent sets the size.
 #[map]
 pub static SLOTS: Array<TargetId> = Array::with_max_entries(1 << 20, MMAPABLE);
@@ -191,11 +200,6 @@ pub static SERVICE_LOAD: Array<u32> = Array::with_max_entries(ServiceId::ROOM_MI
 /// Round-robin counter of each service.
 #[map]
 pub static TURNS: Array<u32> = Array::with_max_entries(ServiceId::ROOM_MIN, 0);
-
-/// Timeouts of closed connections. Not adopted, because the agent sets them whenever its
-/// configuration changes.
-#[map]
-pub static TIMEOUTS: Array<Timeouts> = Array::with_max_entries(1, 0);
 
 /// Packets and bytes by reason, with room for more reasons.
 #[map]
@@ -215,8 +219,7 @@ pub static TARGET_COUNTERS: PerCpuArray<TargetCounters> =
 /// Number of RST packets that each target has sent on connections that it had accepted.
 #[map]
 pub static TARGET_RESETS: PerCpuArray<u64> = PerCpuArray::with_max_entries(TargetId::CAPACITY, 0);
-/// The SYNs that were passed to the host's firewall. The agent sets the size. Both address families
-/// share this map, because a program can only refer to 64 maps.
+/// The SYNs that were passed to the host's firewall. The agent sets the size.
 #[map]
 pub static JUDGED_SYNS: LruHashMap<FlowKey<Ipv6>, JudgedSyn> = LruHashMap::with_max_entries(16, 0);
 /// The services for which the proxy steps in. The agent sets the size.
@@ -245,24 +248,12 @@ pub static QUEUED: RingBuf = RingBuf::with_byte_size(1 << 20, 0);
 #[map]
 pub static RECENT_SYNS: PerCpuArray<RecentSyns> =
     PerCpuArray::with_max_entries(RECENT_SYNS_CAPACITY, 0);
-/// A deadline for each service. Before the deadline, new connections must wait behind those in the
-/// service's queue. The map is not adopted, because the values expire.
-#[map]
-pub static WAITING: Array<WaitingUntil> = Array::with_max_entries(ServiceId::CAPACITY, 0);
 /// The sockets that were sent to the proxy. The agent sets the size.
 #[map]
 pub static DIVERTED: LruHashMap<SocketCookie, Origin> = LruHashMap::with_max_entries(1, 0);
 /// The same by the address and port that the proxy sees. The agent sets the size.
 #[map]
 pub static ORIGINS: LruHashMap<FlowKey<Ipv6>, Origin> = LruHashMap::with_max_entries(1, 0);
-/// The server and the service in the verdict on the last packet from the queue.
-#[map]
-pub static ADMISSION: Array<AdmissionTarget> = Array::with_max_entries(1, 0);
-/// Admitted connections that are not counted yet, by [`ReservedIndex`]. Only the copy of the
-/// program that admits connections from the queue uses this map. The agent sets the size for that
-/// copy.
-#[map]
-pub static RESERVED: Array<u32> = Array::with_max_entries(1, 0);
 /// Entries of the connection log: [`lb_common::tables::log::EndedConnection`].
 #[map]
 pub static ENDED: RingBuf = RingBuf::with_byte_size(ENDED_BYTES, 0);

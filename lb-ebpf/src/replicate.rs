@@ -9,9 +9,13 @@ use lb_common::base::atomic::fetch_add;
 use lb_common::policy::context::PacketContext;
 use lb_common::policy::replicate;
 use lb_common::tables::layout::Pod;
-use lb_common::tables::replication::{REPLICATED_MAX, ReplicatedConnection, change_index};
+use lb_common::tables::replication::{
+    CHANGE_OF_IPV6, REPLICATED_MAX, ReplicatedConnection, change_index,
+};
+use lb_common::wire::addr::Ipv6;
 
 use crate::kernel;
+use crate::maps::CHANGES;
 use crate::packet::Buffer as _;
 use crate::tables::AddressFamily;
 
@@ -91,15 +95,18 @@ unsafe fn copy<T: Pod>(from: *const T, to: &mut T) {
 /// Adds the bucket of a forward flow to CHANGES.
 #[inline(always)]
 pub fn record_change<A: AddressFamily>(index_plus_one: u32) {
-    let changes = A::MAPS.changes;
-    let Some(count) = changes.get_ptr_mut(0) else {
+    let family = match size_of::<A>() == size_of::<Ipv6>() {
+        true => CHANGE_OF_IPV6,
+        false => 0,
+    };
+    let Some(count) = CHANGES.get_ptr_mut(0) else {
         return;
     };
     // SAFETY: the element exists as long as the map. The counter is only its lower half.
     let number = unsafe { fetch_add(count.cast(), 1) };
-    let Some(change) = changes.get_ptr_mut(change_index(number)) else {
+    let Some(change) = CHANGES.get_ptr_mut(change_index(number)) else {
         return;
     };
     // SAFETY: the element exists as long as the map, and is stored as a whole.
-    unsafe { change.write_volatile(index_plus_one as u64) };
+    unsafe { change.write_volatile(family | index_plus_one as u64) };
 }

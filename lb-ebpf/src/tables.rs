@@ -15,7 +15,7 @@ use lb_common::policy::{self, choose, connection_count, connection_log};
 use lb_common::tables::event::Urgency;
 use lb_common::tables::filter::{AddressFilter, FilterBit};
 use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion};
-use lb_common::tables::layout::{MACS_KNOWN, mac_cache_index};
+use lb_common::tables::layout::{MACS_KNOWN, Pod};
 use lb_common::tables::limit::SourceState;
 use lb_common::tables::link::LinkMtu;
 use lb_common::tables::log::{ConnectionRecord, EndKind, LogSampling};
@@ -26,6 +26,7 @@ use lb_common::tables::service::{Listener, Prefix, Rule, Service, ServiceId, Sou
 use lb_common::tables::target::{Generation, Hop, Load, Snat, Target, TargetId};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::tried::{PackedServers, TriedServers};
+use lb_common::tables::variables::{self, Variable};
 use lb_common::tables::verdict::Reason;
 use lb_common::tables::{
     Affinity, Inserted, Selection, SharedSelection, SharedTables, SourceEntry, Tables,
@@ -40,8 +41,8 @@ use crate::flows::{self, FlowRef, Flows, HalfOpenFlows, Table};
 use crate::global::{from_words, global, global_with_key};
 use crate::log::{self, LogEntry, RecordRef};
 use crate::maps::{
-    ADDRESSES, CpuVariable, DELIVERIES, FamilyMaps, GENERATIONS, IPV4, IPV6, LINK_MTUS, LOAD,
-    MAC_CACHE, MACS, NEXT_PEERS, PEER_MACS, SENDERS, SERVICE_LOAD, SLOTS, TIMEOUTS, TURNS, WAITING,
+    ADDRESSES, CpuVariable, DELIVERIES, FRAGMENTS, FamilyMaps, GENERATIONS, IPV4, IPV6, LINK_MTUS,
+    LOAD, MACS, NAT_ENDS, NEXT_PEERS, PEER_MACS, SERVICE_LOAD, SLOTS, TURNS, variable,
 };
 use crate::{admission, kernel, reap, replicate, report};
 
@@ -177,12 +178,7 @@ impl SharedSelection for Maps {
 
     #[inline(always)]
     fn waiting_until(&self, id: ServiceId) -> WaitingUntil {
-        WAITING
-            .get_ptr(u32::from(id.0))
-            // SAFETY: the element exists as long as the map, and is stored as a whole word.
-            .map_or(WaitingUntil::default(), |until| unsafe {
-                until.read_volatile()
-            })
+        read(variables::waiting(id))
     }
 
     #[inline(always)]
@@ -236,7 +232,7 @@ impl SharedTables for Maps {
     fn is_own_mac(&self, mac: Mac) -> bool {
         let key = mac.key();
         // A free element of the cache is 0.
-        (key != 0 && copy(MAC_CACHE.get_ptr(mac_cache_index(key))) == Some(key))
+        (key != 0 && read(variables::cached_mac(key)) == key)
             || MACS.get_ptr(key).is_some()
             || MACS.get_ptr(MACS_KNOWN).is_none()
     }
@@ -280,7 +276,7 @@ impl SharedTables for Maps {
 
     #[inline(always)]
     fn set_sender(&self, index: u32, hop: &Hop) {
-        if let Some(sender) = SENDERS.get_ptr_mut(index) {
+        if let Some(sender) = variable(variables::sender(index)) {
             // SAFETY: the element exists as long as the map. If two CPUs write different values at
             // the same time, one RST is lost.
             unsafe { sender.write(hop.copy_by_words()) };
@@ -289,17 +285,14 @@ impl SharedTables for Maps {
 
     #[inline(always)]
     fn read_sender(&self, index: u32, hop: &mut Hop) {
-        if let Some(sender) = copy(SENDERS.get_ptr(index)) {
+        if let Some(sender) = copy(variable(variables::sender(index)).map(<*mut _>::cast_const)) {
             *hop = sender.copy_by_words();
         }
     }
 
     #[inline(always)]
     fn timeouts(&self) -> Timeouts {
-        TIMEOUTS
-            .get_ptr(0)
-            // SAFETY: the element exists as long as the map; each word is changed by one store.
-            .map_or(Timeouts::default(), |timeouts| unsafe { timeouts.read() })
+        read(variables::TIMEOUTS)
     }
 
     #[inline(always)]
@@ -346,6 +339,13 @@ fn word(element: Option<*mut u32>) -> u32 {
     // SAFETY: the element exists as long as the map, is aligned, and is only stored as a whole
     // word.
     element.map_or(0, |word| unsafe { word.read_volatile() })
+}
+
+/// Returns the value of a variable.
+#[inline(always)]
+pub fn read<T: Pod + Default>(which: Variable<T>) -> T {
+    // SAFETY: the element exists as long as the map; each word is changed by one store.
+    variable(which).map_or(T::default(), |value| unsafe { value.read() })
 }
 
 /// Returns a copy of an entry.
@@ -579,7 +579,7 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn is_nat_endpoint(&self, endpoint: &Listener<A>) -> bool {
-        A::MAPS.nat_endpoints.get_ptr(endpoint).is_some()
+        NAT_ENDS.get_ptr(endpoint.mapped()).is_some()
     }
 
     #[inline(always)]
@@ -617,13 +617,13 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn fragment_ports(&self, key: &FragmentKey<A>) -> Option<[u16; 2]> {
-        copy(A::MAPS.fragments.get_ptr(key))
+        copy(FRAGMENTS.get_ptr(key.mapped()))
     }
 
     #[inline(always)]
     fn set_fragment_ports(&self, key: &FragmentKey<A>, ports: [u16; 2]) {
         // If there is no room, the other fragments are lost, and TCP retransmits the segment.
-        let _ = A::MAPS.fragments.insert(key, ports, u64::from(BPF_ANY));
+        let _ = FRAGMENTS.insert(key.mapped(), ports, u64::from(BPF_ANY));
     }
 
     #[inline(always)]

@@ -60,7 +60,7 @@ pub struct FakeTables<A: Copy = Ipv4> {
     pub next_peers: BTreeMap<u32, NextPeer>,
     /// NAT_ENDS.
     pub nat_endpoints: BTreeSet<Listener<A>>,
-    /// SENDERS.
+    /// The ways back to clients whose packets were relayed.
     pub senders: RefCell<BTreeMap<u32, Hop>>,
     /// FRAGMENTS.
     pub fragments: RefCell<BTreeMap<FragmentKey<A>, [u16; 2]>>,
@@ -86,7 +86,7 @@ pub struct FakeTables<A: Copy = Ipv4> {
     pub loads: RefCell<BTreeMap<TargetId, Load>>,
     /// SERVICE_LOAD.
     pub service_connections: RefCell<BTreeMap<ServiceId, u32>>,
-    /// WAITING.
+    /// The deadlines of the queues.
     pub waiting_until: BTreeMap<ServiceId, WaitingUntil>,
     /// TURNS.
     pub turns: RefCell<BTreeMap<ServiceId, u32>>,
@@ -94,7 +94,7 @@ pub struct FakeTables<A: Copy = Ipv4> {
     pub random: Cell<u32>,
     /// The exact time in microseconds.
     pub now_us: Cell<u64>,
-    /// TIMEOUTS.
+    /// The timeouts of closed connections.
     pub timeouts: Timeouts,
     /// Capacity of FLOWS.
     pub flows_max: usize,

@@ -217,14 +217,5 @@ pub const MACS_CAPACITY: u32 = 1024;
 /// addresses of this host.
 pub const MACS_KNOWN: u64 = u64::MAX;
 
-/// Number of elements in MAC_CACHE.
-pub const MAC_CACHE_CAPACITY: u32 = 256;
-
-/// Returns the index in MAC_CACHE for a key of MACS: the last byte of the Ethernet address.
-#[inline(always)]
-pub const fn mac_cache_index(key: u64) -> u32 {
-    (key >> 40) as u32 % MAC_CACHE_CAPACITY
-}
-
 /// Version of the map layout. Maps that were pinned with another version are not adopted.
 pub const MAPS_VERSION: u32 = 5;

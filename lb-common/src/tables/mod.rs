@@ -35,6 +35,7 @@ pub mod trace;
 pub mod tried;
 #[cfg(feature = "user")]
 pub mod used_buckets;
+pub mod variables;
 pub mod verdict;
 
 use core::ops::{Deref, DerefMut};
@@ -152,13 +153,13 @@ pub trait SharedTables: SharedSelection {
     fn may_relay(&self) -> bool {
         true
     }
-    /// Stores the way back to the sender of a relayed packet in SENDERS.
+    /// Stores the way back to the sender of a relayed packet.
     #[inline(always)]
     fn set_sender(&self, _index: u32, _hop: &Hop) {}
-    /// Copies an element of SENDERS.
+    /// Copies a stored way back.
     #[inline(always)]
     fn read_sender(&self, _index: u32, _hop: &mut Hop) {}
-    /// Returns the timeouts, from TIMEOUTS.
+    /// Returns the timeouts of closed connections.
     fn timeouts(&self) -> Timeouts;
     /// Returns which connections are logged.
     fn log_sampling(&self) -> LogSampling;

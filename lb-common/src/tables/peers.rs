@@ -88,10 +88,10 @@ pub const LOOPBACK: u32 = 1;
 /// Number of entries in PEER_MACS and in NEXT_PEERS.
 pub const PEER_NICS_CAPACITY: u32 = 256;
 
-/// Number of elements in SENDERS.
+/// Number of stored ways back to clients whose packets were relayed.
 pub const SENDERS_CAPACITY: u32 = 1024;
 
-/// Returns the index in SENDERS for a client. If two clients share an index, a RST may take the wrong
+/// Returns the index of a client's way back. If two clients share an index, a RST may take the wrong
 /// way, and the client's next packet gets another one.
 #[inline(always)]
 pub fn sender_index<A: Address>(client: A) -> u32 {

@@ -80,7 +80,7 @@ pub const fn recent_syn_index(port: Port) -> u32 {
     port.number() as u32 % RECENT_SYNS_CAPACITY
 }
 
-/// An element of WAITING: a deadline for one service. Before the deadline, new connections must
+/// A deadline for one service. Before the deadline, new connections must
 /// wait behind those that are already in the service's queue. The agent sets the deadline whenever
 /// a waiting connection finds the service full, or has to wait for the pace of admissions. The value
 /// expires by itself, so it has no lasting effect if the agent stops.
@@ -151,13 +151,13 @@ pub struct AdmissionTarget {
     pub reserved: u16,
 }
 
-/// The index of an element of RESERVED: connections that were admitted from the queue, but are not
+/// The index of a number of connections that were admitted from the queue, but are not
 /// counted yet, because their handshake has not ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ReservedIndex(pub u32);
 
 impl ReservedIndex {
-    /// Size of RESERVED.
+    /// The number of indexes.
     pub const CAPACITY: u32 = TargetId::CAPACITY + ServiceId::CAPACITY;
 
     /// The index of all servers together.

@@ -174,6 +174,9 @@ pub const fn change_index(number: u32) -> u32 {
     CHANGES_START + number % CHANGES_CAPACITY
 }
 
+/// The bit of an element of CHANGES that is set for IPv6. The lower half is the bucket plus 1.
+pub const CHANGE_OF_IPV6: u64 = 1 << 32;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -53,7 +53,7 @@ pub trait SharedSelection {
     fn reserved(&self, _: ReservedIndex) -> u32 {
         0
     }
-    /// Returns the deadline for a service from WAITING. Before this deadline, new connections must
+    /// Returns the deadline for a service. Before this deadline, new connections must
     /// join the service's queue, so that they do not overtake the connections that are already
     /// waiting.
     fn waiting_until(&self, id: ServiceId) -> WaitingUntil;

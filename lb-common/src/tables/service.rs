@@ -2,7 +2,7 @@
 
 use crate::tables::packed::Packing;
 use crate::tables::tried::PackedServers;
-use crate::wire::addr::{Address, Port};
+use crate::wire::addr::{Address, Ipv6, Port};
 
 /// The ID of a service, which is also the index of its counters. 0 is a valid ID.
 #[repr(transparent)]
@@ -36,6 +36,12 @@ impl<A: Address> Listener<A> {
             port,
             reserved: 0,
         }
+    }
+
+    /// Returns the key with an IPv6 address, for maps that both families share.
+    #[inline(always)]
+    pub fn mapped(&self) -> Listener<Ipv6> {
+        Listener::new(self.address.mapped(), self.port)
     }
 }
 

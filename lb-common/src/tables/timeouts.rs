@@ -4,7 +4,7 @@
 
 use crate::tables::flow::Progress;
 
-/// The value of TIMEOUTS: how long a connection must be idle before it expires, in ticks. A timeout
+/// How long a connection must be idle before it expires, in ticks. A timeout
 /// of 0 means that the agent has not set it yet. Then the kernel program reclaims no entries.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

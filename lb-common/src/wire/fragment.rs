@@ -1,5 +1,6 @@
 //! Fragments of TCP packets (RFC 791, 2.3; RFC 8200, 4.5).
 
+use crate::wire::addr::{Address, Ipv6};
 use crate::wire::network::NetworkHeader;
 
 /// The headers of a fragment, and the start of its data as a `T`.
@@ -33,4 +34,16 @@ pub struct FragmentKey<A> {
     pub destination: A,
     /// The field "identification", in network order.
     pub identification: u32,
+}
+
+impl<A: Address> FragmentKey<A> {
+    /// Returns the key with IPv6 addresses, because both families share the map.
+    #[inline(always)]
+    pub fn mapped(&self) -> FragmentKey<Ipv6> {
+        FragmentKey {
+            source: self.source.mapped(),
+            destination: self.destination.mapped(),
+            identification: self.identification,
+        }
+    }
 }

@@ -203,7 +203,7 @@ fn a_trace_names_the_full_server_first<A: Family>() {
 fn a_client_of_a_service_with_a_queue_is_sent_to_the_proxy_if_there_is_no_server<A: Family>() {
     let mut tables = tables::<A>(Mode::Nat);
     change(&mut tables, |service| service.options = Options::QUEUE);
-    // An empty entry of WAITING holds connections back at the time 0.
+    // An empty deadline holds connections back at the time 0.
     tables.now_us.set(5_000_000);
     assert_eq!(open_connection(&tables, SOCKET).reason, Reason::Opened);
     tables.slots.clear();

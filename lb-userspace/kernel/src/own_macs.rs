@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 
 use aya::Ebpf;
-use aya::maps::{Array, HashMap, MapData, MapError};
-use lb_common::tables::layout::{MACS_CAPACITY, MACS_KNOWN, mac_cache_index};
+use aya::maps::{HashMap, MapData, MapError};
+use lb_common::tables::layout::{MACS_CAPACITY, MACS_KNOWN};
+use lb_common::tables::variables::{Variables, cached_mac};
 use lb_common::wire::addr::Mac;
 use lb_host::network::interface::Interface;
 use lb_host::network::next_hops::current_own_macs;
@@ -43,15 +44,15 @@ fn keys_of(macs: &BTreeSet<Mac>) -> BTreeSet<u64> {
     keys
 }
 
-/// The maps MACS and MAC_CACHE, and the keys in MACS.
+/// The map MACS, its cache, and its keys.
 pub struct OwnMacs {
     map: HashMap<MapData, u64, u32>,
-    cache: Array<MapData, u64>,
+    cache: Variables,
     keys: BTreeSet<u64>,
 }
 
 impl OwnMacs {
-    /// Opens both maps. MAC_CACHE is empty until the first [`update`](Self::update).
+    /// Opens both maps. The cache is empty until the first [`update`](Self::update).
     ///
     /// # Errors
     /// A map does not exist.
@@ -60,7 +61,7 @@ impl OwnMacs {
         Ok(Self {
             keys: map.keys().flatten().collect(),
             map,
-            cache: datapath.reopen_typed_map("MAC_CACHE")?,
+            cache: datapath.reopen_typed_map("VARIABLES")?,
         })
     }
 
@@ -80,12 +81,12 @@ impl OwnMacs {
         let removed: Vec<u64> = self.keys.difference(&keys).copied().collect();
         for key in removed.iter().rev() {
             self.map.remove(key)?;
-            self.cache.set(mac_cache_index(*key), 0, 0)?;
+            self.cache.set(cached_mac(*key), 0)?;
         }
-        // If several keys have the same index in MAC_CACHE, the last key is cached. The kernel
+        // If several keys have the same index in the cache, the last key is cached. The kernel
         // program finds the other keys in MACS.
         for key in keys.range(..MACS_KNOWN) {
-            self.cache.set(mac_cache_index(*key), key, 0)?;
+            self.cache.set(cached_mac(*key), *key)?;
         }
         self.keys = keys;
         Ok(())

@@ -1,17 +1,16 @@
 //! Writes the maps with which the kernel program sends packets to other balancers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use aya::maps::{Array, MapData, MapError};
 use lb_common::tables::peers::{NextPeer, Tag};
 use lb_common::tables::service::Listener;
 use lb_common::tables::target::TargetId;
-use lb_common::wire::addr::{Ipv4, Ipv6, Mac, Port};
+use lb_common::wire::addr::{Ipv6, Mac, Port};
 
 use crate::load::{Datapath, OpenError};
 use crate::mirror::Mirror;
-use crate::tables::Family;
 
 /// The ways to the other balancers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,8 +29,7 @@ pub struct PeerTables {
     deliveries: Array<MapData, Tag>,
     delivered: BTreeMap<TargetId, Tag>,
     next_peers: Mirror<u32, NextPeer>,
-    nat_ends_v4: Mirror<Listener<Ipv4>, u8>,
-    nat_ends_v6: Mirror<Listener<Ipv6>, u8>,
+    nat_ends: Mirror<Listener<Ipv6>, u8>,
 }
 
 impl PeerTables {
@@ -50,8 +48,7 @@ impl PeerTables {
             delivered: tags.filter(|(_, tag)| *tag != Tag::NONE).collect(),
             deliveries,
             next_peers: Mirror::open(datapath, "NEXT_PEERS")?,
-            nat_ends_v4: Mirror::open(datapath, "NAT_ENDS_V4")?,
-            nat_ends_v6: Mirror::open(datapath, "NAT_ENDS_V6")?,
+            nat_ends: Mirror::open(datapath, "NAT_ENDS")?,
         };
         let adopted = PeerWays {
             macs: tables
@@ -89,16 +86,13 @@ impl PeerTables {
     /// # Errors
     /// A map cannot be written.
     pub fn set_nat_ends(&mut self, ends: &BTreeSet<SocketAddr>) -> Result<(), MapError> {
-        fn of_family<A: Family>(ends: &BTreeSet<SocketAddr>) -> BTreeMap<Listener<A>, u8> {
-            let key = |end: &SocketAddr| {
-                Some((
-                    Listener::new(A::from_ip(end.ip())?, Port::new(end.port())),
-                    1,
-                ))
+        let entry = |end: &SocketAddr| {
+            let address = match end.ip() {
+                IpAddr::V4(address) => address.to_ipv6_mapped(),
+                IpAddr::V6(address) => address,
             };
-            ends.iter().filter_map(key).collect()
-        }
-        self.nat_ends_v4.replace(of_family(ends))?;
-        self.nat_ends_v6.replace(of_family(ends))
+            (Listener::new(address.into(), Port::new(end.port())), 1)
+        };
+        self.nat_ends.replace(ends.iter().map(entry).collect())
     }
 }

@@ -21,8 +21,8 @@ use lb_common::tables::counters::Traffic;
 use lb_common::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, TargetVersion, Tick};
 use lb_common::tables::flow_buckets::FlowElement;
 use lb_common::tables::flow_table::buckets_for;
-use lb_common::tables::layout::mac_cache_index;
 use lb_common::tables::target::Hop;
+use lb_common::tables::variables::cached_mac;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::addr::Mac;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -125,8 +125,7 @@ impl<A: BenchFamily> DataPath<A> {
         maps.install(&table_state.translate::<A>())?;
         // The agent stores the Ethernet addresses of its host, too.
         let own_mac = Mac::from(BALANCER_MAC).key();
-        let mut macs: Array<MapData, u64> = take_map(&mut lb, "MAC_CACHE")?;
-        macs.set(mac_cache_index(own_mac), own_mac, 0)?;
+        maps.variables.set(cached_mac(own_mac), own_mac)?;
         Ok(Self {
             table_state,
             maps,

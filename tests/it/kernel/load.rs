@@ -1,7 +1,8 @@
 //! Tests that all programs pass the verifier, and limits the number of verified instructions.
 
-use aya::programs::Xdp;
+use aya::programs::{Program, Xdp};
 use aya::util::KernelVersion;
+use aya::{EbpfLoader, VerifierLogLevel};
 use lb_bench::datapath::verified_instructions;
 use lb_common::packet::nat::PartialChecksum;
 use lb_tests::privileged;
@@ -45,6 +46,26 @@ fn the_program_passes_the_verifier_in_both_modes() {
 fn every_program_passes_the_verifier_far_below_its_limit() {
     privileged!();
     check_every_program(lb_object::LB);
+}
+
+/// The kernel counts each map that the code refers to, even if the settings make that code dead.
+#[test]
+fn each_program_leaves_ten_of_the_kernels_64_maps_free() {
+    privileged!();
+    let mut ebpf = EbpfLoader::new()
+        .verifier_log_level(VerifierLogLevel::STATS)
+        .load(lb_object::LB)
+        .unwrap();
+    for name in ["lb", "lb_tc", "lb_egress"] {
+        let program = ebpf.program_mut(name).unwrap();
+        match program {
+            Program::Xdp(program) => program.load().unwrap(),
+            Program::SchedClassifier(program) => program.load().unwrap(),
+            _ => unreachable!("{name} processes packets"),
+        }
+        let maps = program.info().unwrap().map_ids().unwrap().unwrap().len();
+        assert!(maps <= 54, "{name} refers to {maps} maps");
+    }
 }
 
 fn check_every_program(object: &[u8]) {

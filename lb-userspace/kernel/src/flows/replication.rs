@@ -18,8 +18,8 @@ use lb_common::tables::layout::bytes_of;
 use lb_common::tables::pending_header::PendingHeader;
 use lb_common::tables::reap_list::Candidate;
 use lb_common::tables::replication::{
-    CHANGES_CAPACITY, REPLICATED_MAX, ReplicaMark, ReplicatedConnection, ReplicationResult,
-    ReportedConnection, change_index, reported_progress,
+    CHANGE_OF_IPV6, CHANGES_CAPACITY, REPLICATED_MAX, ReplicaMark, ReplicatedConnection,
+    ReplicationResult, ReportedConnection, change_index, reported_progress,
 };
 use lb_common::tables::target::{Generation, Hop, Mode, Target, TargetId};
 use lb_common::wire::addr::{Ipv4, Ipv6, Mac};
@@ -84,7 +84,7 @@ impl Excluded<'_> {
 /// Reads the connections of this balancer.
 pub struct ConnectionReader {
     table: FlowMaps,
-    changes: [ChangeReader; 2],
+    changes: ChangeReader,
     peers: Arc<KnownPeers>,
     interfaces: Vec<Interface>,
     /// The next bucket of the current full sync, and whether it belongs to IPv6.
@@ -101,11 +101,10 @@ impl ConnectionReader {
         count: usize,
         peers: &Arc<KnownPeers>,
     ) -> Result<Vec<Self>, OpenError> {
-        let v4 = datapath.reopen_map(Ipv4::CHANGES)?;
-        let v6 = datapath.reopen_map(Ipv6::CHANGES)?;
+        let changes = datapath.reopen_map("CHANGES")?;
         let open = |_| {
             Ok(Self {
-                changes: [ChangeReader::open(&v4)?, ChangeReader::open(&v6)?],
+                changes: ChangeReader::open(&changes)?,
                 table: FlowMaps::open(datapath)?,
                 interfaces: datapath.interfaces.clone(),
                 peers: Arc::clone(peers),
@@ -155,11 +154,10 @@ impl ConnectionReader {
         excluded: Excluded<'_>,
         reports: &mut Reports,
     ) -> io::Result<bool> {
-        let [v4, v6] = &mut self.changes;
-        let (v4, v6) = (v4.read(), v6.read());
-        let has_all_changes = v4.is_some() && v6.is_some();
+        let changes = self.changes.read();
+        let has_all_changes = changes.is_some();
         let mut report = Reporter::new(self, excluded);
-        let (v4, v6) = (v4.unwrap_or_default(), v6.unwrap_or_default());
+        let [v4, v6] = changes.unwrap_or_default();
         report.read_buckets(&self.table.v4, &v4, &mut reports.v4, &mut reports.targets)?;
         report.read_buckets(&self.table.v6, &v6, &mut reports.v6, &mut reports.targets)?;
         Ok(has_all_changes)
@@ -275,7 +273,7 @@ impl<'a> Reporter<'a> {
     }
 }
 
-/// Reads the ring buffer CHANGES of one address family.
+/// Reads the ring buffer CHANGES.
 struct ChangeReader {
     ring: Mapped<u64>,
     /// Sequence number of the next change to read.
@@ -302,20 +300,22 @@ impl ChangeReader {
         unsafe { word.read_volatile() }
     }
 
-    /// Returns the buckets that changed between the two previous calls. Returns `None` if the
-    /// kernel program has already overwritten some of these changes in the ring buffer.
+    /// Returns the buckets of IPv4 and of IPv6 that changed between the two previous calls. Returns
+    /// `None` if the kernel program has already overwritten some of these changes.
     ///
     /// The kernel program counts a change before it writes it. So this function only reads changes
     /// that were counted at the last call. Newer changes may not be written yet.
-    fn read(&mut self) -> Option<BTreeSet<u32>> {
+    fn read(&mut self) -> Option<[BTreeSet<u32>; 2]> {
         let (start, end) = (self.next, self.count);
         self.count = self.read_word(0) as u32;
         self.next = end;
         let numbers = (0..end.wrapping_sub(start)).map(|offset| start.wrapping_add(offset));
-        let buckets = numbers
-            .take(CHANGES_CAPACITY as usize)
-            .filter_map(|number| (self.read_word(change_index(number)) as u32).checked_sub(1));
-        let buckets = buckets.collect();
+        let mut buckets = [BTreeSet::new(), BTreeSet::new()];
+        for number in numbers.take(CHANGES_CAPACITY as usize) {
+            let change = self.read_word(change_index(number));
+            let family = usize::from(change & CHANGE_OF_IPV6 != 0);
+            buckets[family].extend((change as u32).checked_sub(1));
+        }
         // The changes come before the count that shows whether they were overwritten.
         order::barrier();
         let newest = self.read_word(0) as u32;

@@ -4,6 +4,7 @@ use std::io;
 
 use aya::Ebpf;
 use aya::programs::links::FdLink;
+use lb_common::tables::variables::{LOGGED, Variables};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, Hook, Mode};
 use lb_host::network::hook::{HookAdvice, LINK_WARNING};
@@ -185,6 +186,11 @@ async fn bring_up_with_hook(
     }
     object::load_programs(&mut ebpf, &programs)?;
     object::set_clock(&ebpf)?;
+    // Otherwise, connections that end during a restart would not be logged.
+    let name = "VARIABLES";
+    let logged =
+        object::reopen_typed_map::<Variables>(&ebpf, name)?.set(LOGGED, config.log.log_filter());
+    logged.map_err(|source| OpenError::Map { name, source })?;
     own_macs::store_before_attach(&mut ebpf, context.interfaces).await;
     resize.finish()?;
     let attach_firewall = || firewall::attach(&mut ebpf, context.pins);

@@ -18,7 +18,7 @@ use super::settings::Settings;
 use crate::bpf_syscall::run_program;
 use crate::clock::set_packet_clock;
 
-/// The maps that can be replaced, as far as other threads than the main loop use them.
+/// The maps that other threads than the main loop use. Most of them can be replaced.
 const MAPS: [&str; 8] = [
     "SERVICE_VERDICTS",
     "TARGET_TRAFFIC",
@@ -27,11 +27,8 @@ const MAPS: [&str; 8] = [
     "ENDED",
     "RECORDS_V4",
     "RECORDS_V6",
-    LOG_FILTER,
+    "VARIABLES",
 ];
-
-/// The map that selects the connections for the log.
-pub const LOG_FILTER: &str = ".data";
 
 /// The result of one load of the kernel object.
 #[derive(Debug)]

@@ -54,7 +54,6 @@ use aya::programs::links::FdLink;
 use bpffs::{is_locked, mount_bpffs, remove_pins};
 use bring_up::{LoadedDatapath, bring_up};
 pub use connection_tables::ConnectionTables;
-pub use current::LOG_FILTER;
 pub use current::{Current, Instance};
 pub use error::OpenError;
 pub use extend::Extension;

@@ -23,7 +23,7 @@ use tracing::warn;
 
 use super::attach::{AttachContext, AttachPoint};
 use super::needs::Needs;
-use super::pinned_maps::{adopted_names, per_agent_names, remove_pin};
+use super::pinned_maps::{adopted_names, discarded_names, per_agent_names, remove_pin};
 use super::resize::{self, Resize};
 use super::settings::Settings;
 use super::{ConnectionTables, Families, OpenError, firewall, old_flows, placeholders};
@@ -47,7 +47,7 @@ pub(super) struct LoadedObject {
 pub(super) fn prepare_pins(context: AttachContext<'_>, config: &Config) -> Result<(), OpenError> {
     let pins = context.pins;
     firewall::remove_small_table(pins, config)?;
-    per_agent_names().try_for_each(|name| remove_pin(&pins.join(name)))?;
+    discarded_names().try_for_each(|name| remove_pin(&pins.join(name)))?;
     resize::undo_unfinished(pins)?;
     sockets::prepare_tables(pins)?;
     old_flows::remove_unneeded_maps(pins)?;
@@ -126,7 +126,6 @@ fn fixed_sizes(context: AttachContext<'_>, config: &Config) -> Vec<(&'static str
         pending,
         sockets,
     } = TableSizes::new(context, config);
-    let Families { v4, v6 } = Families::of(config);
     let has_peers = config.peers.is_some();
     let services = service_room(config);
     let has_socket_programs =
@@ -134,8 +133,8 @@ fn fixed_sizes(context: AttachContext<'_>, config: &Config) -> Vec<(&'static str
     let cells = size(has_socket_programs, CELLS);
     let origins = size(context.cgroup.is_some(), Origin::CAPACITY);
     let changes = CHANGES_START + CHANGES_CAPACITY;
-    // Each balancer of the configuration has source addresses of its own.
-    let nat_endpoints = TargetId::CAPACITY + SNATS_CAPACITY * *Peers::COUNT.end() as u32;
+    // Each balancer of the configuration has source addresses of its own, in both families.
+    let nat_endpoints = TargetId::CAPACITY + 2 * SNATS_CAPACITY * *Peers::COUNT.end() as u32;
     let pending_v4 = buckets_for::<HalfOpenFlow<Ipv4>>(pending[0]);
     let pending_v6 = buckets_for::<HalfOpenFlow<Ipv6>>(pending[1]);
     let sizes = [
@@ -153,10 +152,8 @@ fn fixed_sizes(context: AttachContext<'_>, config: &Config) -> Vec<(&'static str
         (Ipv6::SERVICES, services),
         ("SERVICE_LOAD", services),
         ("TURNS", services),
-        (Ipv4::CHANGES, size(v4 && has_peers, changes)),
-        (Ipv6::CHANGES, size(v6 && has_peers, changes)),
-        ("NAT_ENDS_V4", size(v4 && has_peers, nat_endpoints)),
-        ("NAT_ENDS_V6", size(v6 && has_peers, nat_endpoints)),
+        ("CHANGES", size(has_peers, changes)),
+        ("NAT_ENDS", size(has_peers, nat_endpoints)),
     ];
     [&sizes[..], &firewall::sizes(config, services)].concat()
 }

@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use aya::Ebpf;
-use lb_common::tables::queue::ReservedIndex;
+use lb_common::tables::variables;
 
 use super::pinned_maps::adopted_names;
 use super::{Current, OpenError, object, old_flows};
@@ -53,7 +53,7 @@ impl Current {
             loader.map_max_entries(name, 1);
         }
         if admits {
-            loader.map_max_entries("RESERVED", ReservedIndex::CAPACITY);
+            loader.map_max_entries("VARIABLES", variables::ADMISSION_CAPACITY);
         }
         for (name, file) in names.iter().zip(&files) {
             // Refer to the pin by its open file descriptor, not by its path. With the path, if the

@@ -51,14 +51,14 @@ const ADOPTED_BY_FAMILY: &[&str] = &[
 /// loads later can use them.
 const PER_AGENT: &[&str] = &[
     "MACS",
-    "MAC_CACHE",
+    "VARIABLES",
     "NEXT_PEERS",
-    "SENDERS",
-    "TIMEOUTS",
+    "NAT_ENDS",
+    "CHANGES",
+    "FRAGMENTS",
     "EVENTS",
     "QUEUED",
     "RECENT_SYNS",
-    "WAITING",
     "DIVERTED",
     "ORIGINS",
     "CPU_STATE",
@@ -71,7 +71,13 @@ const PER_AGENT: &[&str] = &[
 ];
 
 /// Like [`PER_AGENT`], for maps that exist once for each address family.
-const PER_AGENT_BY_FAMILY: &[&str] = &["CHANGES", "FRAGMENTS", "NAT_ENDS", "HOST"];
+const PER_AGENT_BY_FAMILY: &[&str] = &["HOST"];
+
+/// Maps that agents up to release 0.3.0 pinned for themselves. The second list is by family.
+const FORMER: [&[&str]; 2] = [
+    &["MAC_CACHE", "SENDERS", "TIMEOUTS", "WAITING"],
+    &["CHANGES", "FRAGMENTS", "NAT_ENDS"],
+];
 
 fn names(shared: &'static [&str], by_family: &'static [&str]) -> impl Iterator<Item = String> {
     let by_family = by_family.iter();
@@ -88,6 +94,11 @@ pub(super) fn adopted_names() -> impl Iterator<Item = String> {
 /// Returns the names of the maps that each agent creates anew.
 pub(super) fn per_agent_names() -> impl Iterator<Item = String> {
     names(PER_AGENT, PER_AGENT_BY_FAMILY)
+}
+
+/// Returns the names of the maps that a previous agent may have pinned, and that are not adopted.
+pub(super) fn discarded_names() -> impl Iterator<Item = String> {
+    per_agent_names().chain(names(FORMER[0], FORMER[1]))
 }
 
 /// Removes a pin; no-op if it does not exist. Programs that use the map keep it.
@@ -124,10 +135,7 @@ mod tests {
         if lb_object::LB.is_empty() {
             return eprintln!("SKIPPED: this test requires the eBPF toolchain");
         }
-        let unpinned = names(
-            &["ADMISSION", "RESERVED"],
-            &["REPLICATED", "TRACES", "FLOWS", "PENDING"],
-        );
+        let unpinned = names(&[], &["REPLICATED", "TRACES", "FLOWS", "PENDING"]);
         let known: BTreeSet<String> = (adopted_names().chain(per_agent_names()))
             .chain(unpinned)
             .collect();

@@ -9,7 +9,6 @@ use aya::util::KernelVersion;
 use lb_common::tables::event::Urgency;
 use lb_common::tables::features::FeatureSet;
 use lb_common::tables::layout::bytes_of;
-use lb_common::tables::log::LogSampling;
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, Hook};
 use lb_host::network::hook::is_bridge;
@@ -36,7 +35,6 @@ pub(super) struct Settings {
     tc_follows_xdp: u8,
     lookup_has_nic: u8,
     has_bridge: u8,
-    logged: LogSampling,
     has_old_maps: u8,
     has_bare_buckets: u8,
 }
@@ -66,7 +64,6 @@ impl Settings {
                 .is_ok_and(|version| version >= KernelVersion::new(5, 17, 0))
                 .into(),
             has_bridge: config.interfaces.iter().any(|nic| is_bridge(nic)).into(),
-            logged: config.log.log_filter(),
             has_old_maps: old_flows::pinned_old_maps(pins).next().is_some().into(),
             has_bare_buckets: old_flows::has_bare_buckets(pins).into(),
         })
@@ -89,7 +86,7 @@ impl Settings {
     }
 
     /// Returns the name and the value of each variable.
-    fn variables(&self) -> [(&'static str, &[u8]); 16] {
+    fn variables(&self) -> [(&'static str, &[u8]); 15] {
         [
             ("LOADED_FEATURES", bytes_of(&self.features)),
             ("ADMITS", slice::from_ref(&self.admits)),
@@ -113,7 +110,6 @@ impl Settings {
             ("TC_FOLLOWS_XDP", slice::from_ref(&self.tc_follows_xdp)),
             ("LOOKUP_HAS_NIC", slice::from_ref(&self.lookup_has_nic)),
             ("HAS_BRIDGE", slice::from_ref(&self.has_bridge)),
-            ("LOGGED", bytes_of(&self.logged)),
             ("FLOWS_BEFORE", slice::from_ref(&self.has_old_maps)),
             ("BARE_BUCKETS", slice::from_ref(&self.has_bare_buckets)),
         ]
@@ -175,7 +171,6 @@ mod endurance {
             tc_follows_xdp: flag(15),
             lookup_has_nic: flag(18),
             has_bridge: flag(19),
-            logged: LogSampling::default(),
             has_old_maps: flag(16),
             has_bare_buckets: flag(17),
         }

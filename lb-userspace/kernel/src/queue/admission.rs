@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use aya::maps::{Array, MapData};
 use aya::programs::ProgramFd;
 use lb_common::tables::queue::{Admission, AdmissionTarget, ReservedIndex};
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::timeouts::Timeouts;
+use lb_common::tables::variables::{self, Variables};
 use lb_common::tables::verdict::Reason;
 use lb_engine::queue::{Attempt, Connection, Reservations, Stage, TimestampChange, WaitingPacket};
 use lb_host::network::frame_socket::{Frame, FrameSocket};
@@ -30,10 +30,7 @@ const FRAME_MAX: usize = 512;
 pub(super) struct AdmissionProgram {
     program: ProgramFd,
     clock: ProgramFd,
-    timeouts: Array<MapData, Timeouts>,
-    /// The server and the service in the verdict of the last run.
-    target: Array<MapData, AdmissionTarget>,
-    reserved: Array<MapData, u32>,
+    variables: Variables,
     reservations: Reservations,
     socket: Arc<FrameSocket>,
     host_socket: RoutedSocket,
@@ -47,9 +44,7 @@ impl AdmissionProgram {
         Ok(Self {
             program: program_fd(&ebpf, ADMISSION)?,
             clock: program_fd(&ebpf, CLOCK)?,
-            timeouts: take_map(&mut ebpf, "TIMEOUTS")?,
-            target: take_map(&mut ebpf, "ADMISSION")?,
-            reserved: take_map(&mut ebpf, "RESERVED")?,
+            variables: take_map(&mut ebpf, "VARIABLES")?,
             reservations: Reservations::default(),
             socket,
             host_socket: RoutedSocket::open().context("cannot open a raw socket")?,
@@ -59,7 +54,7 @@ impl AdmissionProgram {
 
     /// Sets the timeouts of closed connections. This copy of the program has its own map for them.
     pub(super) fn set_timeouts(&mut self, timeouts: Timeouts) -> anyhow::Result<()> {
-        Ok(self.timeouts.set(0, timeouts, 0)?)
+        Ok(self.variables.set(variables::TIMEOUTS, timeouts)?)
     }
 
     /// Prepares a round of attempts to admit waiting connections. Sets the clock of this copy of
@@ -93,7 +88,7 @@ impl AdmissionProgram {
         is_wanted: impl Fn(Reason) -> bool,
     ) -> anyhow::Result<Reason> {
         for (index, count) in self.reservations.take_changes() {
-            self.reserved.set(index.0, count, 0)?;
+            self.variables.set(variables::reserved(index), count)?;
         }
         let ifindex = packet.ifindex;
         let mut frame = packet.frame.clone();
@@ -127,7 +122,7 @@ impl AdmissionProgram {
         if attempt == Attempt::Admitted {
             let AdmissionTarget {
                 target, service, ..
-            } = self.target.get(&0, 0)?;
+            } = self.variables.get(variables::ADMISSION)?;
             let reserved_indexes = [
                 ReservedIndex::of_target(target),
                 ReservedIndex::of_service(service),

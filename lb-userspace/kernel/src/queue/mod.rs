@@ -14,11 +14,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use admission::AdmissionProgram;
-use aya::maps::{Array, MapData, PerCpuArray, RingBuf};
+use aya::maps::{MapData, PerCpuArray, RingBuf};
 pub use inbox::{Arrival, Inbox, Retries};
 use lb_common::tables::queue::{RecentSyns, WaitingUntil};
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::timeouts::Timeouts;
+use lb_common::tables::variables::{self, Variables};
 use lb_engine::queue::{Attempt, Connection, Stage, TimestampChange, WaitingPacket};
 use lb_host::network::frame_socket::{Frame, FrameSocket};
 use lb_host::process::memory::release_free_pages;
@@ -38,7 +39,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 pub struct QueueMaps {
     queued: RingBuf<MapData>,
     recent_syns: PerCpuArray<MapData, RecentSyns>,
-    waiting: Array<MapData, WaitingUntil>,
+    variables: Variables,
     retries: mpsc::Receiver<Connection>,
     current: Current,
     flows: FlowMaps,
@@ -55,7 +56,7 @@ impl QueueMaps {
         let maps = Self {
             queued: datapath.reopen_typed_map("QUEUED")?,
             recent_syns: datapath.reopen_typed_map("RECENT_SYNS")?,
-            waiting: datapath.reopen_typed_map("WAITING")?,
+            variables: datapath.reopen_typed_map("VARIABLES")?,
             retries,
             current: datapath.current(),
             flows: FlowMaps::open(datapath)?,
@@ -72,7 +73,7 @@ impl QueueMaps {
             program: None,
             // Opened now, because it is needed when no file descriptor is free.
             socket: Arc::new(FrameSocket::open()?),
-            waiting: self.waiting,
+            variables: self.variables,
             current: self.current,
             flows: self.flows,
             reader,
@@ -103,8 +104,8 @@ pub struct ProgramNeeds {
 pub struct PacketAdmitter {
     program: Option<AdmissionProgram>,
     socket: Arc<FrameSocket>,
-    /// The map WAITING of the attached program, which processes the packets from the NIC.
-    waiting: Array<MapData, WaitingUntil>,
+    /// The variables of the attached program, which processes the packets from the NIC.
+    variables: Variables,
     current: Current,
     flows: FlowMaps,
     reader: QueueReader,
@@ -221,7 +222,7 @@ impl PacketAdmitter {
     /// Makes new SYNs for a service join its queue for a short time.
     pub fn hold_back(&mut self, service: ServiceId) {
         let until = WaitingUntil::after(clock::now());
-        if let Err(error) = self.waiting.set(u32::from(service.0), until, 0) {
+        if let Err(error) = self.variables.set(variables::waiting(service), until) {
             debug!(service = service.0, %error, "cannot make new connections wait");
         }
     }

@@ -50,8 +50,6 @@ pub trait Family: ReadEntries<Flow<Self>> + ReadEntries<HalfOpenFlow<Self>> {
     const REAPER: &'static str;
     /// The program that adds connections of the other balancer to FLOWS.
     const REPLICATOR: &'static str;
-    /// The ring buffer of changed buckets of FLOWS, for replication.
-    const CHANGES: &'static str;
     /// The program for `lb trace`, which computes the verdict for a SYN without sending the packet.
     const TRACER: &'static str;
     /// The map in which the program for `lb trace` stores its result.
@@ -79,7 +77,6 @@ macro_rules! family {
             const SOCKET_CELLS: &'static str = concat!("SOCKET_CELLS_", $suffix);
             const REAPER: &'static str = $reaper;
             const REPLICATOR: &'static str = $replicator;
-            const CHANGES: &'static str = concat!("CHANGES_", $suffix);
             const TRACER: &'static str = $tracer;
             const TRACES: &'static str = concat!("TRACES_", $suffix);
 

@@ -16,7 +16,7 @@ use lb_common::tables::filter::AddressFilter;
 use lb_common::tables::flow::Direction;
 use lb_common::tables::service::Listener;
 use lb_common::tables::target::{Generation, Load, TargetId};
-use lb_common::tables::timeouts::Timeouts;
+use lb_common::tables::variables::{TIMEOUTS, Variables};
 use lb_common::wire::addr::{Address as _, Ipv4, Ipv6, Port};
 use lb_config::Mode;
 use lb_engine::{KernelTables, Op, TargetEntry};
@@ -66,7 +66,7 @@ pub struct Tables {
     /// Number of services for which the maps have room.
     service_room: u32,
     generations: Array<MapData, Generation>,
-    timeouts: Array<MapData, Timeouts>,
+    variables: Variables,
     load: Array<MapData, Load>,
 }
 
@@ -124,7 +124,7 @@ impl Tables {
                 .map_err(aya::EbpfError::from)?
                 .max_entries(),
             generations: datapath.reopen_typed_map("GENERATIONS")?,
-            timeouts: datapath.reopen_typed_map("TIMEOUTS")?,
+            variables: datapath.reopen_typed_map("VARIABLES")?,
             load: datapath.reopen_typed_map("LOAD")?,
         })
     }
@@ -191,7 +191,9 @@ impl Tables {
     /// # Errors
     /// The map cannot be written.
     pub fn set_timeouts(&mut self, timeouts: &lb_config::Timeouts) -> Result<(), TableError> {
-        let result = self.timeouts.set(0, convert::kernel_timeouts(timeouts), 0);
+        let result = self
+            .variables
+            .set(TIMEOUTS, convert::kernel_timeouts(timeouts));
         result.map_err(map_error("set the timeouts"))
     }
 

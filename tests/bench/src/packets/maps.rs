@@ -17,7 +17,7 @@ use lb_common::tables::limit::SourceState;
 use lb_common::tables::log::{ConnectionRecord, LogSampling};
 use lb_common::tables::service::{Listener, Prefix, Rule, Service, ServiceId, SourceKey};
 use lb_common::tables::target::{Generation, Load, Snat, Target, TargetId};
-use lb_common::tables::timeouts::Timeouts;
+use lb_common::tables::variables::{LOGGED, TIMEOUTS, Variables};
 use lb_common::tables::{Affinity, Inserted};
 use lb_common::wire::addr::{Address, Ipv4, Ipv6};
 use lb_common::wire::fragment::FragmentKey;
@@ -93,7 +93,6 @@ macro_rules! family_maps {
             prefixes: LpmTrie<MapData, Prefix<$address>, Rule>,
             sources: HashMap<MapData, SourceKey<$address>, SourceState>,
             affinities: HashMap<MapData, SourceKey<$address>, Affinity>,
-            fragments: HashMap<MapData, FragmentKey<$address>, [u16; 2]>,
             records: HashMap<MapData, FlowKey<$address>, ConnectionRecord>,
         }
 
@@ -108,7 +107,6 @@ macro_rules! family_maps {
                     prefixes: take_map(ebpf, concat!("PREFIXES_", $suffix))?,
                     sources: take_map(ebpf, concat!("SOURCES_", $suffix))?,
                     affinities: take_map(ebpf, concat!("AFFINITIES_", $suffix))?,
-                    fragments: take_map(ebpf, concat!("FRAGMENTS_", $suffix))?,
                     records: take_map(ebpf, concat!("RECORDS_", $suffix))?,
                 })
             }
@@ -127,7 +125,6 @@ macro_rules! family_maps {
                 clear_map(&mut self.services)?;
                 clear_map(&mut self.sources)?;
                 clear_map(&mut self.affinities)?;
-                clear_map(&mut self.fragments)?;
                 clear_map(&mut self.records)
             }
 
@@ -208,8 +205,9 @@ pub struct Maps {
     load: Array<MapData, Load>,
     service_load: Array<MapData, u32>,
     turns: Array<MapData, u32>,
-    timeouts: Array<MapData, Timeouts>,
-    logged: Array<MapData, LogSampling>,
+    fragments: HashMap<MapData, FragmentKey<Ipv6>, [u16; 2]>,
+    /// VARIABLES.
+    pub variables: Variables,
     /// Array entries that are in use.
     used: UsedEntries,
 }
@@ -242,8 +240,8 @@ impl Maps {
             load: take_map(ebpf, "LOAD")?,
             service_load: take_map(ebpf, "SERVICE_LOAD")?,
             turns: take_map(ebpf, "TURNS")?,
-            timeouts: take_map(ebpf, "TIMEOUTS")?,
-            logged: take_map(ebpf, ".data")?,
+            fragments: take_map(ebpf, "FRAGMENTS")?,
+            variables: take_map(ebpf, "VARIABLES")?,
             used: UsedEntries::default(),
         })
     }
@@ -254,6 +252,7 @@ impl Maps {
     /// A map rejects an entry.
     pub fn install<A: HasMaps>(&mut self, state: &TableState<A>) -> Result<()> {
         self.clear_table()?;
+        clear_map(&mut self.fragments)?;
         self.filter = AddressFilter::EMPTY;
         self.update_filter(state)?;
         for (slot, target) in &state.slots {
@@ -265,7 +264,7 @@ impl Maps {
         for (id, turn) in &state.turns {
             self.turns.set(u32::from(id.0), *turn, 0)?;
         }
-        self.timeouts.set(0, state.timeouts, 0)?;
+        self.variables.set(TIMEOUTS, state.timeouts)?;
         let counted = state.connections.clone().with_counts(&state.targets);
         for (id, connections) in counted.open {
             let load = Load {
@@ -311,7 +310,7 @@ impl Maps {
     /// # Errors
     /// The kernel returns an error.
     pub fn set_logged(&mut self, logged: LogSampling) -> Result<()> {
-        Ok(self.logged.set(0, logged, 0)?)
+        Ok(self.variables.set(LOGGED, logged)?)
     }
 
     /// Resets all connections of `target`, by incrementing its generation.

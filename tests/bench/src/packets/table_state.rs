@@ -38,7 +38,7 @@ pub struct TableState<A: Address = Ipv4> {
     pub rules: BTreeMap<(ServiceId, A), Rule>,
     /// TURNS, the round-robin counter of each service.
     pub turns: BTreeMap<ServiceId, u32>,
-    /// TIMEOUTS.
+    /// The timeouts of closed connections.
     pub timeouts: Timeouts,
     /// FLOWS, PENDING, SOURCES and AFFINITIES. The connection counts in this field are added to the
     /// counts that result from the flows.

@@ -165,8 +165,7 @@ impl Kernel {
         let mut ebpf = loader
             .override_global("KEEP_PARTIAL_CHECKSUMS", &keep, true)
             .override_global("CONNECTIONS_MAX", &connections, true)
-            .map_max_entries("NAT_ENDS_V4", lru)
-            .map_max_entries("NAT_ENDS_V6", lru)
+            .map_max_entries("NAT_ENDS", lru)
             .map_max_entries("FLOW_LINES_V4", buckets_for::<Flow<Ipv4>>(flows))
             .map_max_entries("FLOW_LINES_V6", buckets_for::<Flow<Ipv4>>(flows))
             .map_max_entries("PEND_LINES_V4", buckets_for::<HalfOpenFlow<Ipv4>>(lru))

@@ -31,16 +31,8 @@ impl Kernel {
             tables.peer_macs.iter().map(|mac| (mac.key(), 1_u8)),
         )?;
         replace(ebpf, "NEXT_PEERS", tables.next_peers.clone().into_iter())?;
-        let name = if size_of::<A>() == 4 {
-            "NAT_ENDS_V4"
-        } else {
-            "NAT_ENDS_V6"
-        };
-        replace(
-            ebpf,
-            name,
-            tables.nat_endpoints.iter().map(|&end| (end, 1_u8)),
-        )?;
+        let ends = tables.nat_endpoints.iter();
+        replace(ebpf, "NAT_ENDS", ends.map(|end| (end.mapped(), 1_u8)))?;
         let mut deliveries = Array::try_from(ebpf.map_mut("DELIVERIES").context("no DELIVERIES")?)?;
         for (id, &tag) in &tables.deliveries {
             deliveries.set(id.0, tag, 0)?;

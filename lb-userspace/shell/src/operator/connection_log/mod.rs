@@ -16,19 +16,20 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
 
-use aya::maps::{Array, MapData, PerCpuArray, RingBuf};
+use aya::maps::{MapData, PerCpuArray, RingBuf};
 use lb_api::ConnectionLogStats;
 use lb_common::policy::connection_log::is_sampled;
 use lb_common::tables::flow::FlowKey;
 use lb_common::tables::layout::read_from;
 use lb_common::tables::log::{ConnectionRecord, EndedConnection, LogCounters, LogSampling};
 use lb_common::tables::target::TargetId;
+use lb_common::tables::variables::{LOGGED, Variables};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, LineHeader, Log, LogOutput, LoggedConnections};
 use lb_engine::ResetCause;
 use lb_host::process::clock::kernel_time;
 use lb_kernel::bpf_syscall::{MapWalk, delete_batch};
-use lb_kernel::load::{Current, Datapath, LOG_FILTER, OpenError};
+use lb_kernel::load::{Current, Datapath, OpenError};
 use lb_kernel::queue::QueueReader;
 use lb_kernel::tables::{Family, canonical_socket_address};
 use nix::time::ClockId;
@@ -230,9 +231,9 @@ impl RecordMaps {
         let maps = self.current.get();
         // The buffer is replaced by a larger one when the log is first switched on.
         self.ended = maps.open_map("ENDED")?;
-        let mut filter: Array<MapData, LogSampling> = maps.open_map(LOG_FILTER)?;
+        let mut variables: Variables = maps.open_map("VARIABLES")?;
         // In the opposite order, the kernel program could add unwanted records after the removal.
-        filter.set(0, sampling, 0).map_err(io::Error::other)?;
+        variables.set(LOGGED, sampling).map_err(io::Error::other)?;
         remove_unwanted_records::<Ipv4>(maps.map("RECORDS_V4")?, sampling)?;
         remove_unwanted_records::<Ipv6>(maps.map("RECORDS_V6")?, sampling)
     }

@@ -12,6 +12,7 @@ use lb_common::tables::service::{Prefix, Rule, ServiceId};
 use lb_common::tables::target::{Hop, Load, Mode, Target, TargetId};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::trace::Trace;
+use lb_common::tables::variables::{TIMEOUTS, Variables};
 use lb_common::wire::eth::EthernetHeader;
 use lb_common::wire::network::NetworkHeader as _;
 use lb_kernel::bpf_syscall::run_program;
@@ -25,7 +26,7 @@ pub(super) struct Program<A: Family> {
     program: ProgramFd,
     connections_max: u32,
     traces: Array<MapData, Trace<A>>,
-    timeouts: Array<MapData, Timeouts>,
+    variables: Variables,
     targets: Array<MapData, Target<A>>,
     load: Array<MapData, Load>,
     prefixes: LpmTrie<MapData, Prefix<A>, Rule>,
@@ -39,16 +40,16 @@ impl<A: Family> Program<A> {
             program: program_fd(&ebpf, A::TRACER)?,
             connections_max: current.connections_max(),
             traces: take_map(&mut ebpf, A::TRACES)?,
-            timeouts: take_map(&mut ebpf, "TIMEOUTS")?,
+            variables: take_map(&mut ebpf, "VARIABLES")?,
             targets: take_map(&mut ebpf, A::TARGETS)?,
             load: take_map(&mut ebpf, "LOAD")?,
             prefixes: take_map(&mut ebpf, A::PREFIXES)?,
         })
     }
 
-    /// Sets the timeouts. The trace program has its own TIMEOUTS, because this map is not adopted.
+    /// Sets the timeouts. The trace program has its own VARIABLES, because this map is not adopted.
     pub(super) fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), MapError> {
-        self.timeouts.set(0, timeouts, 0)
+        self.variables.set(TIMEOUTS, timeouts)
     }
 }
 
