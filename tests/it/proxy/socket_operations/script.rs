@@ -123,9 +123,15 @@ fn add_end(random: &mut Rng, own: &mut End, other: &mut End) {
         true => Operation::Reset,
         false => Operation::Close,
     };
+    let is_orderly = !resets && own.unread == 0;
+    let writes_late = is_orderly && !other.is_half_closed && random.bool();
+    if writes_late && !own.is_half_closed {
+        // `Close` then waits until the FIN has arrived. A RST from another CPU could overtake it.
+        own.add(Operation::HalfClose, 0);
+    }
     own.add(operation, other.sending_steps);
-    let has_fin = own.is_half_closed || !resets && own.unread == 0;
-    if !resets && own.unread == 0 && !other.is_half_closed && random.bool() {
+    let has_fin = own.is_half_closed || is_orderly;
+    if writes_late {
         // The closed socket answers this with a RST, which follows its FIN.
         other.add(Operation::Write(1), own.steps.len());
     }
