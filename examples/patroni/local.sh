@@ -50,6 +50,7 @@ start_node() {
     # Only n1 may create the database, so it is always the first primary.
     [ "$1" = 1 ] || sed -i '/^bootstrap:/,/^$/d' "$node/patroni.yml"
     env -C "$node" setsid sh node.sh "$1" . < /dev/null >> "$node.log" 2>&1 &
+    echo $! > "$node.pid"
 }
 
 # Waits until Patroni reports that a node is a running primary or replica.
@@ -57,7 +58,10 @@ wait_for_node() {
     for _ in $(seq 600); do
         curl -fs -m 5 --noproxy '*' -o /dev/null "http://127.0.0.1$1:8008/read-only" && return
         sleep 0.3
+        # The shell of node.sh becomes Patroni.
+        kill -0 "$(cat "$directory/n$1.pid")" 2> /dev/null || break
     done
+    tail -n 3 "$directory/n$1.log" >&2
     fail "n$1 has not started: see $directory/n$1.log"
 }
 

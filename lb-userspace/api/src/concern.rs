@@ -5,6 +5,7 @@ mod down;
 mod no_target;
 mod peers;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use down::down_servers;
@@ -184,7 +185,7 @@ impl Status {
         let problem = pool.problem.as_ref()?;
         if pool.leader.is_some() {
             let summary = format!("There is a problem with the leader of {}.", pool.name);
-            return Some(important_concern(summary, sentence(problem)));
+            return Some(important_concern(summary, sentence_about(pool, problem)));
         }
         let needs_leader = |service: &ServiceStatus| {
             service.route == Route::Leader
@@ -266,7 +267,8 @@ fn uneven_load(service: &ServiceStatus) -> Option<Concern> {
 
 /// Returns why a pool has no leader, and how to fix it.
 fn leader_advice(pool: &PoolStatus) -> String {
-    let problem = pool.problem.as_deref().map(sentence).unwrap_or_default();
+    let problem = pool.problem.as_deref().map(|it| sentence_about(pool, it));
+    let problem = problem.unwrap_or_default();
     format!(
         "{problem} lb uses a new leader as soon as there is one, but promotes no server. If the \
          servers elect it, check that most of them run and can reach each other."
@@ -299,11 +301,20 @@ fn unchecked_servers(pool: &PoolStatus) -> Option<Concern> {
     Some(important_concern(summary, effect))
 }
 
-/// Returns a message for each server that the agent does not count as a part of its cluster.
+/// Returns messages about the servers that the agent does not count as a part of their cluster: one
+/// for each reason.
 fn refused_servers(pool: &PoolStatus) -> impl Iterator<Item = Concern> {
-    pool.servers.iter().filter_map(|server| {
-        let summary = format!("{} of {} gets no clients.", server.name, pool.name);
-        Some(important_concern(summary, refusal(server)?))
+    let mut by_reason: BTreeMap<String, Vec<&ServerStatus>> = BTreeMap::new();
+    for server in &pool.servers {
+        if let Some(reason) = &server.refusal {
+            let reason = reason.replace(&format!("{}/{}", pool.name, server.name), "");
+            by_reason.entry(reason).or_default().push(server);
+        }
+    }
+    by_reason.into_values().filter_map(|servers| {
+        let verb = if servers.len() == 1 { "gets" } else { "get" };
+        let summary = format!("{} {verb} no clients.", names_in_pool(pool, &servers));
+        Some(important_concern(summary, refusal(servers[0])?))
     })
 }
 
@@ -417,6 +428,20 @@ fn important_concern(summary: impl Into<String>, fix: impl Into<String>) -> Conc
         urgency: Urgency::Soon,
         ..urgent_concern(summary, fix)
     }
+}
+
+/// Like [`sentence`], but leaves the name of a server at the start as it is.
+fn sentence_about(pool: &PoolStatus, line: &str) -> String {
+    let first_word = line.split([' ', ',', ':']).next().unwrap_or_default();
+    let mut text = sentence(line);
+    if pool
+        .servers
+        .iter()
+        .any(|server| server.name.as_str() == first_word)
+    {
+        text.replace_range(..first_word.len(), first_word);
+    }
+    text
 }
 
 /// Turns a log message into a sentence.

@@ -2,13 +2,15 @@
 //!
 //! Each service has a line for its frontend, for each server of its pool, and for its backend.
 
+mod admin;
 mod commands;
 mod typed;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
 
-pub use commands::answer_haproxy_command;
+pub use admin::HaproxyAction;
+pub use commands::interpret_haproxy_command;
 use lb_config::{PoolName, ServerName, ServiceName};
 
 use super::{
@@ -201,13 +203,16 @@ fn for_each_row(status: &Status, stats: &Stats, mut visit: impl FnMut(Row)) {
         .iter()
         .map(|service_stats| (&service_stats.service, service_stats))
         .collect();
+    let backends = backends(status);
     for (position, service) in (1..).zip(&status.services) {
         let servers = pools
             .get(&service.pool)
             .map_or(&[][..], |pool| &pool.servers);
         let proxy = ServiceRows {
             position,
+            backend: service.name.as_str(),
             service,
+            others: Vec::new(),
             servers,
             counts: counts.get(&service.name).copied(),
             max_connections: service
@@ -225,6 +230,23 @@ fn for_each_row(status: &Status, stats: &Stats, mut visit: impl FnMut(Row)) {
             cells,
         };
         visit(row(Kind::Frontend, 0, proxy.frontend()));
+        let Some((name, services)) = backends.get(&position) else {
+            continue;
+        };
+        let mut proxy = ServiceRows {
+            backend: name,
+            ..proxy
+        };
+        for &service in &services[1..] {
+            let traffic = servers
+                .iter()
+                .map(|it| targets.get(&(&service.name, &it.name)).copied());
+            proxy.others.push((
+                service,
+                counts.get(&service.name).copied(),
+                traffic.collect(),
+            ));
+        }
         for (index, server) in servers.iter().enumerate() {
             visit(row(Kind::Server, index + 1, proxy.server(index, server)));
         }
@@ -232,10 +254,39 @@ fn for_each_row(status: &Status, stats: &Stats, mut visit: impl FnMut(Row)) {
     }
 }
 
+/// Returns the name and the services of each backend, by the position of its first service. Commands
+/// change a server in all services of its pool, so if they are allowed, a backend is a pool.
+fn backends(status: &Status) -> BTreeMap<usize, (&str, Vec<&ServiceStatus>)> {
+    let (mut positions, mut backends) = (HashMap::new(), BTreeMap::new());
+    for (position, service) in (1..).zip(&status.services) {
+        let name = match status.has_haproxy_admin {
+            true => service.pool.as_str(),
+            false => service.name.as_str(),
+        };
+        let first = *positions.entry(name).or_insert(position);
+        backends
+            .entry(first)
+            .or_insert((name, Vec::new()))
+            .1
+            .push(service);
+    }
+    backends
+}
+
+/// A service with its counters, and the traffic of each server.
+type Counted<'a> = (
+    &'a ServiceStatus,
+    Option<&'a ServiceStats>,
+    Vec<Option<&'a TargetStats>>,
+);
+
 /// The data for the lines of one service: its frontend, its servers and its backend.
 struct ServiceRows<'a> {
     position: usize,
+    backend: &'a str,
     service: &'a ServiceStatus,
+    /// The further services of the backend.
+    others: Vec<Counted<'a>>,
     servers: &'a [ServerStatus],
     /// The counters of the service. `None`: the agent has none for it yet.
     counts: Option<&'a ServiceStats>,
@@ -277,15 +328,17 @@ impl ServiceRows<'_> {
     }
 
     fn server(&self, index: usize, server: &ServerStatus) -> Cells {
-        let count =
-            |counter: fn(&TargetStats) -> u64| self.traffic[index].map_or(0, counter).to_string();
+        let count = |counter: fn(&TargetStats) -> u64| {
+            let targets = self.all_traffic().filter_map(|traffic| traffic[index]);
+            targets.map(counter).sum::<u64>().to_string()
+        };
         let status = match server.state {
             ServerState::Up if !self.uses(server) => "NOLB",
             state => state.word(),
         };
         let flag = |condition: bool| u8::from(condition).to_string();
         let mut cells = vec![
-            ("pxname", self.service.name.to_string()),
+            ("pxname", self.backend.to_owned()),
             ("svname", server.name.to_string()),
             ("qcur", "0".to_owned()),
             ("qmax", "0".to_owned()),
@@ -357,7 +410,7 @@ impl ServiceRows<'_> {
             ServerState::Up
         };
         vec![
-            ("pxname", self.service.name.to_string()),
+            ("pxname", self.backend.to_owned()),
             ("svname", "BACKEND".to_owned()),
             ("qcur", queue.waiting.to_string()),
             ("qmax", queue.waiting_max.to_string()),
@@ -405,18 +458,27 @@ impl ServiceRows<'_> {
 
     /// Returns true if the server gets new connections.
     fn uses(&self, server: &ServerStatus) -> bool {
-        let mut targets = self.service.targets.iter();
+        let others = self.others.iter().flat_map(|other| &other.0.targets);
+        let mut targets = self.service.targets.iter().chain(others);
         targets.any(|target| target.server == server.name)
     }
 
     /// Returns a counter of the service.
     fn count(&self, counter: fn(&ServiceStats) -> u64) -> u64 {
-        self.counts.map_or(0, counter)
+        let others = self.others.iter().filter_map(|other| other.1);
+        self.counts.into_iter().chain(others).map(counter).sum()
+    }
+
+    /// Returns the traffic of each server, for each service.
+    fn all_traffic(&self) -> impl Iterator<Item = &Vec<Option<&TargetStats>>> {
+        [&self.traffic]
+            .into_iter()
+            .chain(self.others.iter().map(|other| &other.2))
     }
 
     /// Returns the sum of a counter of all targets.
     fn sum(&self, counter: fn(&TargetStats) -> u64) -> u64 {
-        let targets = self.traffic.iter().flatten();
+        let targets = self.all_traffic().flatten().flatten();
         targets.map(|target| counter(target)).sum()
     }
 

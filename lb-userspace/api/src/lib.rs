@@ -36,7 +36,7 @@ pub use explanation::Explanation;
 pub use flows::{
     ClientFlows, FlowFilter, FlowOrder, FlowStatus, Flows, ResetRequest, ResetResponse,
 };
-pub use haproxy::{COLUMNS, answer_haproxy_command, show_stat};
+pub use haproxy::{COLUMNS, HaproxyAction, interpret_haproxy_command, show_stat};
 pub use knowledge::{ForgetRequest, Knowledge, StoredReport};
 pub use lb_config::AdminState;
 use lb_config::{Algorithm, Hook, Mode, PoolName, Route, Server, ServerName, ServiceName, words};
@@ -73,6 +73,12 @@ pub struct Status {
     pub cgroup: Option<String>,
     /// Hook of the program on the network interfaces.
     pub hook: Hook,
+    /// Path of the agent's `lb.toml`. `None`: it runs with a URL or a file of HAProxy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub config_file: Option<String>,
+    /// True if the socket with the commands of HAProxy can change servers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_haproxy_admin: bool,
     /// Process ID of the agent.
     pub pid: u32,
     /// Time since the start of the agent.
@@ -183,6 +189,9 @@ pub struct OverrideStatus {
     pub server: ServerName,
     /// The settings that differ: `weight 5, drain`. `None`: there are none.
     pub what: Option<String>,
+    /// In the status: the server's weight in the file, if the file names it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub configured_weight: Option<u32>,
 }
 
 impl fmt::Display for OverrideStatus {
@@ -247,6 +256,9 @@ pub struct ServiceStatus {
     /// Its queue. `None`: the service has no queue.
     #[serde(default)]
     pub queue: Option<QueueStatus>,
+    /// True if connections only wait for a server that is full, and are rejected if there is none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub queues_only_if_full: bool,
     /// Limit of open connections. `None`: it has no limit of its own.
     #[serde(default)]
     pub max_connections: Option<u32>,

@@ -161,6 +161,7 @@ fn missing_keys_get_the_documented_defaults() {
     assert_eq!(
         pool.check,
         Check {
+            login_path: None,
             kind: CheckKind::Tcp {
                 send: vec![],
                 expect: None,

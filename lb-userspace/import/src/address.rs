@@ -113,19 +113,10 @@ pub(super) fn other_family(clients_are_ipv4: bool) -> String {
     )
 }
 
-/// Returns the remark for a listener with two families, if the servers only have host names.
-fn one_family_per_pool(dropped_is_ipv4: bool) -> String {
-    format!(
-        "{0} clients cannot connect: a pool with host names has one address family. If the names \
-         have {0} addresses, add a second pool and service for {0}",
-        family_name(dropped_is_ipv4)
-    )
-}
-
 impl AddressSpec {
-    /// Returns the address for a listener, which can be a wildcard. `is_dual_stack` is true if `::`
-    /// also accepts IPv4 clients. `servers_are_ipv4` is `None` if the address family of the servers
-    /// is not known. Returns `None` and reports the reason if the listener cannot be used.
+    /// Returns the addresses for a listener: for a wildcard, one for each family of its clients, that of
+    /// the servers first. `is_dual_stack` is true if `::` also accepts IPv4 clients. `servers_are_ipv4`
+    /// is `None` if their family is not known. Reports why a listener cannot be used.
     pub(super) fn resolve_listener(
         &self,
         line: &Line,
@@ -133,39 +124,47 @@ impl AddressSpec {
         servers_are_ipv4: Option<bool>,
         options: &ImportOptions,
         notes: &mut Notes,
-    ) -> Result<Option<IpAddr>, ImportError> {
+    ) -> Result<Vec<IpAddr>, ImportError> {
         let own_address = self.address().filter(|_| !self.is_any());
         if let Some(address) = own_address.map(|address| address.to_canonical()) {
-            return Ok(Some(address));
+            return Ok(vec![address]);
         }
         if !self.is_any() {
             let reason = "a host name is not supported here: write its address, and import again";
             line.warn(reason, notes);
-            return Ok(None);
+            return Ok(Vec::new());
         }
         let accepts = |ipv4: bool| match ipv4 {
             true => !self.is_ipv6() || is_dual_stack,
             false => self.is_ipv6(),
         };
-        let ipv4 = servers_are_ipv4.unwrap_or(match &options.addresses[..] {
-            [] => accepts(true),
-            vips => !self.is_ipv6() || !vips.iter().any(IpAddr::is_ipv6),
-        });
-        if accepts(!ipv4) {
-            let reason = match servers_are_ipv4 {
-                Some(_) => other_family(!ipv4),
-                None => one_family_per_pool(!ipv4),
-            };
-            line.warn_minor(reason, notes);
+        let first = servers_are_ipv4.unwrap_or(true);
+        let (mut addresses, mut missing) = (Vec::new(), None);
+        for ipv4 in [first, !first].into_iter().filter(|&ipv4| accepts(ipv4)) {
+            let mut vips = options.addresses.iter();
+            match vips.find(|address| address.is_ipv4() == ipv4) {
+                Some(&vip) => addresses.push(vip),
+                None if !options.addresses.is_empty() => {
+                    missing = missing.or(Some(family_name(ipv4)))
+                }
+                None if ipv4 => addresses.push(Ipv4Addr::UNSPECIFIED.into()),
+                None => addresses.push(Ipv6Addr::UNSPECIFIED.into()),
+            }
         }
-        if options.addresses.is_empty() {
-            return Ok(Some(match ipv4 {
-                true => Ipv4Addr::UNSPECIFIED.into(),
-                false => Ipv6Addr::UNSPECIFIED.into(),
-            }));
+        match missing {
+            Some(family) if addresses.is_empty() && accepts(first) => Err(ImportError::NoAddress {
+                line: line.number,
+                what: format!("`{}` has no address for {family}", line.summary()),
+            }),
+            Some(family) => {
+                line.warn_minor(
+                    format!("{family} clients cannot connect: add an --address for them"),
+                    notes,
+                );
+                Ok(addresses)
+            }
+            None => Ok(addresses),
         }
-        let problem = format!("`{}` has no address", line.summary());
-        options.find_vip(ipv4, line.number, &problem).map(Some)
     }
 }
 
@@ -182,20 +181,6 @@ pub(super) fn report_shared_limit(
         let reason = "if clients connect to several addresses of this host, each address has this \
                       limit";
         notes.info(line, directive, reason);
-    }
-}
-
-impl ImportOptions {
-    fn find_vip(&self, ipv4: bool, line: usize, problem: &str) -> Result<IpAddr, ImportError> {
-        let mut addresses = self.addresses.iter();
-        let found = addresses.find(|address| address.is_ipv4() == ipv4);
-        found.copied().ok_or_else(|| ImportError::NoAddress {
-            line,
-            what: match ipv4 {
-                true => format!("{problem} for IPv4"),
-                false => format!("{problem} for IPv6"),
-            },
-        })
     }
 }
 
@@ -249,22 +234,9 @@ impl ServerAddresses {
 /// Removes the services that `lb` would reject because of their listener, and then unused pools.
 pub(super) fn remove_unusable_listeners(source: &mut SourceConfig) {
     let notes = &mut source.notes;
-    let ipv4_services = source.services.iter();
-    let ipv4_services = ipv4_services.filter(|service| service.listen.is_ipv4());
-    let mut ipv4_pools: BTreeSet<String> =
-        ipv4_services.map(|service| service.pool.clone()).collect();
-    // If the family of the servers is known, the proxy serves the other family.
-    for pool in source.pools.iter().filter(|pool| pool.is_ipv4().is_some()) {
-        ipv4_pools.remove(&pool.name);
-    }
     let mut used_listeners = BTreeMap::new();
     source.services.retain(|service| {
         let reason = match used_listeners.get(&service.listen) {
-            _ if service.listen.is_ipv6() && ipv4_pools.contains(&service.pool) => {
-                let name = format!("service {}", service.name);
-                notes.warn_minor(service.line, name, one_family_per_pool(false));
-                return false;
-            }
             Some(pool) if *pool == service.pool => return false,
             Some(pool) => format!(
                 "{} is already used by a service with the pool {pool}",

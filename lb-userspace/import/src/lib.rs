@@ -11,6 +11,7 @@ mod blocks;
 mod direct;
 mod encoding;
 mod files;
+mod gains;
 mod haproxy;
 mod keepalived;
 mod keepalived_parameters;
@@ -31,12 +32,13 @@ mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 pub use direct::{DirectImport, import_directly};
 use files::Files;
 pub use files::{InputFile, Location};
+pub use haproxy::StatisticsSource;
 use lb_config::{Config, Program};
 pub use limits::Limit;
 use model::{Host, Server, Severity, SourceConfig};
@@ -49,6 +51,8 @@ pub struct ImportOptions {
     pub interfaces: Vec<String>,
     /// The VIPs for listeners on the wildcard address. If there is none, the wildcard is kept.
     pub addresses: Vec<IpAddr>,
+    /// Whether pools of a known system get its queue, timing, resets and discovery, as with `lb init`.
+    pub improve: bool,
     /// The environment variables, which a `haproxy.cfg` can use.
     pub variables: BTreeMap<String, String>,
 }
@@ -60,6 +64,19 @@ pub struct ImportResult {
     pub text: String,
     /// The differences that clients or servers can notice, in the order of the file.
     pub warnings: Vec<Warning>,
+    /// What is guessed about the pools, and what they give up against `lb init`.
+    pub remarks: Vec<String>,
+    /// How to compare the result with a HAProxy that runs with the file.
+    pub running: RunningHaproxy,
+}
+
+/// What a `haproxy.cfg` says about the statistics of its process.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RunningHaproxy {
+    /// Where they can be read, the sockets first.
+    pub sources: Vec<StatisticsSource>,
+    /// The backends of each listener. The first one with a usable server gets the clients.
+    pub backends: BTreeMap<SocketAddr, Vec<String>>,
 }
 
 /// A difference that clients or servers can notice.
@@ -218,6 +235,9 @@ fn convert(
         report_shared_server_limits(&mut source);
     }
     merge::merge_pools(&mut source);
+    if options.improve {
+        gains::improve(&mut source);
+    }
     extend_drain_timeouts(&mut source);
     merge::merge_ports(&mut source);
     // If there are warnings, they already explain why there is no service.
@@ -306,7 +326,7 @@ fn detect_program(files: &Files) -> Result<Program, ImportError> {
 }
 
 fn write_result(files: &Files, source: &SourceConfig, options: &ImportOptions) -> ImportResult {
-    let text = output::write(files, source, options);
+    let (text, remarks) = output::write(files, source, options);
     let warnings = source.notes.warnings().map(|note| Warning {
         location: files.locate(Some(note.line)),
         message: format!("{}: {}", note.directive, note.reason),
@@ -324,5 +344,11 @@ fn write_result(files: &Files, source: &SourceConfig, options: &ImportOptions) -
             is_minor: false,
         }));
     }
-    ImportResult { text, warnings }
+    let running = source.running.clone();
+    ImportResult {
+        text,
+        warnings,
+        remarks,
+        running,
+    }
 }

@@ -198,7 +198,7 @@ mod tests {
         };
         assert_eq!(find("option tcplog"), Some(Effect::Converted));
         assert_eq!(find("Option Redispatch"), Some(Effect::Converted));
-        assert_eq!(find("clitcpka-cnt 1"), Some(Effect::Ignored));
+        assert_eq!(find("description a"), Some(Effect::Ignored));
         assert_eq!(find("http-request deny"), Some(Effect::ChangesBehavior));
         assert_eq!(find("option xyzzy"), None);
         assert_eq!(find("xyzzy"), None);

@@ -21,6 +21,10 @@ pub(super) fn merge_pools(source: &mut SourceConfig) {
     for pool in std::mem::take(&mut source.pools) {
         let settings = describe_settings(&pool, ipv6_pools.contains(&pool.name));
         let candidates = by_settings.entry(settings).or_default();
+        // A command on HAProxy's socket changes a server in one backend, and an override in one pool.
+        if source.socket.admin {
+            candidates.clear();
+        }
         let merged = candidates.iter().find_map(|&index| {
             let (first, second) = (&kept[index].check.request, &pool.check.request);
             let request = merge_requests(first, second).or_else(|| {

@@ -34,6 +34,8 @@ pub(super) struct SourceConfig {
     pub(super) log: Option<Log>,
     pub(super) pools: Vec<Pool>,
     pub(super) services: Vec<Service>,
+    pub(super) socket: lb_config::HaproxySocket,
+    pub(super) running: crate::RunningHaproxy,
     pub(super) statistics: Statistics,
     pub(super) notes: Notes,
     pub(super) budget: Budget,

@@ -5,14 +5,14 @@ use std::net::IpAddr;
 
 use lb_config::text::is_unprintable;
 use lb_config::toml_text::{format_sections, quote_key, to_table};
-use lb_config::{Firewall, Limits, Log, Vips};
+use lb_config::{Firewall, HaproxySocket, Limits, Log, Vips};
 use serde::Serialize;
 use toml::Table;
 
 use super::files::Files;
 use super::model::{Note, Pool, Service, SourceConfig};
 use super::pool_keys::pool_keys;
-use super::{ImportOptions, assumptions, systems};
+use super::{ImportOptions, assumptions, gains, systems};
 
 /// The keys that do not belong to a pool or service.
 #[derive(Serialize)]
@@ -23,6 +23,7 @@ struct GeneralKeys<'a> {
     vips: Option<Vips>,
     limits: LimitKeys,
     snat: BTreeMap<&'static str, &'a [IpAddr]>,
+    haproxy_socket: Option<&'a HaproxySocket>,
     log: Option<&'a Log>,
 }
 
@@ -32,8 +33,14 @@ struct LimitKeys {
     max_connections: Option<u32>,
 }
 
-/// Returns the text of the `lb.toml`, with a comment for each note.
-pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOptions) -> String {
+/// Returns the text of the `lb.toml`, with a comment for each note. Also returns what the operator
+/// must know about the pools.
+pub(super) fn write(
+    files: &Files,
+    source: &SourceConfig,
+    options: &ImportOptions,
+) -> (String, Vec<String>) {
+    let mut remarks = Vec::new();
     let name = files.describe().replace(is_unprintable, "");
     let heading = format!(
         "# Converted from {name} by `lb import`. `!` marks what clients or servers notice.\n"
@@ -61,6 +68,7 @@ pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOption
         firewall: Firewall::Obey,
         vips: source.has_external_vips.then_some(Vips::External),
         snat: [("addresses", &source.snat_addresses[..])].into(),
+        haproxy_socket: Some(&source.socket).filter(|it| **it != HaproxySocket::default()),
         log: source.log.as_ref(),
     };
     text.push(format_sections("", &to_table(&keys)));
@@ -72,8 +80,22 @@ pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOption
     let mut service_sections = BTreeMap::new();
     for pool in &source.pools {
         let services = services.remove(&*pool.name).unwrap_or_default();
-        let sections = Sections::shortest(pool, &services);
-        let comments = assumptions::describe(pool, &services, sections.has_system).into_iter();
+        let improved = options.improve.then(|| gains::can_discover(pool, source));
+        let sections = Sections::shortest(pool, &services, improved);
+        let mut comments = assumptions::describe(pool, &services, sections.has_system);
+        let losses = gains::describe(pool, &services, source).filter(|_| !options.improve);
+        // The first comment of such a pool is the guess that it has one leader.
+        let has_leader = services
+            .iter()
+            .any(|service| service.route == lb_config::Route::Leader);
+        let important = comments
+            .first()
+            .filter(|_| has_leader)
+            .into_iter()
+            .chain(&losses);
+        remarks.extend(important.map(|text| format!("pool {}: {text}", pool.name)));
+        comments.extend(losses);
+        let comments = comments.into_iter();
         let comments: String = comments.map(|comment| format_comment(&comment)).collect();
         text.push(take_notes(Some(pool.line)) + &comments + &sections.pool);
         let names = services.iter().map(|service| &service.name);
@@ -83,7 +105,7 @@ pub(super) fn write(files: &Files, source: &SourceConfig, options: &ImportOption
         text.push(take_notes(Some(service.line)) + &service_sections[&service.name]);
     }
     text.retain(|part| !part.is_empty());
-    text.join("\n")
+    (text.join("\n"), remarks)
 }
 
 fn format_notes<'a>(files: &Files, notes: impl Iterator<Item = &'a Note>) -> String {
@@ -111,7 +133,8 @@ struct Sections {
 
 impl Sections {
     /// Returns the text with `system` and overrides, unless the text without `system` is shorter.
-    fn shortest(pool: &Pool, services: &[&Service]) -> Self {
+    /// With `improved`, the system's defaults stay on; its value says whether that includes discovery.
+    fn shortest(pool: &Pool, services: &[&Service], improved: Option<bool>) -> Self {
         let format = |keys: &Table, service_keys: &[Table]| {
             let services = services.iter().zip(service_keys).map(|(service, keys)| {
                 format_sections(&format!("service.{}", quote_key(&service.name)), keys)
@@ -125,6 +148,12 @@ impl Sections {
         let keys = pool_keys(pool);
         let service_keys: Vec<Table> = services.iter().copied().map(service_keys).collect();
         let system = pool.check.system().map(systems::get);
+        if let Some((system, can_discover)) = system.zip(improved) {
+            return format(
+                &systems::with_defaults(system, &keys, can_discover),
+                &service_keys,
+            );
+        }
         let overrides = system.and_then(|it| systems::to_overrides(it, &keys, &service_keys));
         let explicit = format(&keys, &service_keys);
         match overrides.map(|(keys, service_keys)| format(&keys, &service_keys)) {
@@ -139,8 +168,10 @@ impl Sections {
 }
 
 fn service_keys(service: &Service) -> Table {
+    // `*` has the family of the servers, which the clients of the proxy need not have.
+    let is_proxied = service.mode == Some(lb_config::Mode::Proxy);
     let mut listen = match service.listen {
-        listen if listen.is_ipv4() && listen.ip().is_unspecified() => {
+        listen if listen.is_ipv4() && listen.ip().is_unspecified() && !is_proxied => {
             format!("*:{}", listen.port())
         }
         listen => listen.to_string(),

@@ -54,7 +54,14 @@ pub(super) fn remove_chains(source: &mut SourceConfig) {
 /// Sets the mode of the services with loopback servers, or with servers of another address family.
 pub(super) fn select(source: &mut SourceConfig) {
     let pools = source.pools.iter();
-    let pools = pools.map(|pool| (&pool.name, (loopback_servers(pool).next(), pool.is_ipv4())));
+    // Host names count as IPv4, unless all clients have IPv6.
+    let services = source.services.iter().filter(|it| it.listen.is_ipv4());
+    let with_ipv4: BTreeSet<String> = services.map(|it| it.pool.clone()).collect();
+    let is_ipv4 = |pool: &Pool| {
+        pool.is_ipv4()
+            .or(with_ipv4.contains(&pool.name).then_some(true))
+    };
+    let pools = pools.map(|pool| (&pool.name, (loopback_servers(pool).next(), is_ipv4(pool))));
     let pools: BTreeMap<&String, _> = pools.collect();
     let needs_proxy = |service: &Service| match pools.get(&service.pool)? {
         (Some(_), _) => Some("a server has a loopback address"),

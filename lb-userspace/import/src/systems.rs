@@ -112,6 +112,24 @@ pub(super) fn to_overrides(
     Some((keys, services.collect::<Option<_>>()?))
 }
 
+/// Returns the keys of a pool with `system`, whose defaults apply to all that `pool` leaves open.
+pub(super) fn with_defaults(system: &System, pool: &Table, can_discover: bool) -> Table {
+    let mut keys = Table::from_iter([("system".to_owned(), system.name.clone().into())]);
+    for (key, value) in pool {
+        let mut value = value.clone();
+        if let ("check" | "role", Value::Table(table)) = (&**key, &mut value) {
+            table.retain(|inner, value| system.pool_default(&[key, inner]) != Some(value));
+        }
+        if value.as_table().is_none_or(|table| !table.is_empty()) {
+            keys.insert(key.clone(), value);
+        }
+    }
+    if !can_discover && system.pool.contains_key("discover") {
+        keys.insert("discover".to_owned(), false.into());
+    }
+    keys
+}
+
 /// Returns the keys that turn `defaults` into `wanted`. In the tables `merged`, single keys replace
 /// the defaults.
 fn override_defaults(wanted: &Table, defaults: &Table, merged: &[&str]) -> Table {

@@ -40,7 +40,7 @@ fn imported_files_match_the_expected_toml() {
     let files = files();
     assert!(!files.is_empty());
     for path in files {
-        let ImportResult { text, warnings } = import_bytes(&path, &fs::read(&path).unwrap());
+        let ImportResult { text, warnings, .. } = import_bytes(&path, &fs::read(&path).unwrap());
         let expected = fs::read_to_string(path.with_extension("toml")).unwrap_or_default();
         assert_eq!(text, expected, "{}:\n{text}", path.display());
         // Every difference that clients or servers notice is marked with `!`.
@@ -81,12 +81,12 @@ fn import_errors_explain_the_fix() {
         let inputs = vec![input(Path::new("a"), text.as_bytes())];
         import(inputs, &options()).unwrap_err().error
     };
-    let without_address = refusal("listen a\n bind *:80\n server s [fd00::1]:80\n");
+    let without_address = refusal("listen a\n bind :::80 v6only\n server s [fd00::1]:80\n");
     assert_eq!(without_address.line(), Some(2));
     assert!(
         without_address
             .to_string()
-            .contains("`bind *:80` has no address")
+            .contains("has no address for IPv6")
     );
     assert!(without_address.to_string().contains("--address"));
     assert_eq!(refusal("[pool.a]\n"), ImportError::AlreadyToml);
@@ -431,7 +431,11 @@ fn haproxy_sections_for_statistics_are_not_services() {
         "frontend pages\n bind :80\n default_backend pages\nbackend pages\n stats uri /\n\
          listen db\n bind :5432\n redispatch\n server a 10.0.0.1:5432 check addr 10.0.0.1\n",
     );
-    expect_import(&text, &["10.0.0.100:5432"]);
+    let imported = import_bytes(Path::new("a"), text.as_bytes());
+    assert_eq!(services(&imported), ["10.0.0.100:5432 10.0.0.1:5432"]);
+    let (warnings, _) = import_text(&text);
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    assert!(warnings[0].contains("statistics and metrics move"));
 }
 
 /// Returns a `haproxy.cfg` with these lines in a frontend and in a backend of the same name.

@@ -113,40 +113,29 @@ fn wildcards_and_loopback_addresses_are_kept() {
 }
 
 #[test]
-fn dropped_address_families_are_reported() {
-    let (no_ipv4, no_ipv6) = (Some("IPv4 clients cannot"), Some("IPv6 clients cannot"));
+fn clients_keep_their_address_families() {
     let (ipv4, ipv6) = ("0.0.0.0:80", "[::]:80");
     let haproxy = |bind, server| format!("listen a\n bind {bind}\n server a {server}:81\n");
     let nginx =
         |listen, server| format!("stream {{ server {{ {listen} proxy_pass {server}:81; }} }}");
-    for (text, listener, warning) in [
-        (haproxy(":::80 v4v6", "10.0.0.1"), ipv4, no_ipv6),
-        (haproxy("ipv6@:80", "10.0.0.1"), ipv4, no_ipv6),
-        (haproxy(":::80 v4v6", "db"), ipv4, no_ipv6),
-        (haproxy("[::]:80", "db"), ipv4, no_ipv6),
-        (haproxy(":80\n bind :::80 v6only", "db"), ipv4, no_ipv6),
-        (haproxy(":::80 v6only", "db"), ipv6, None),
-        (haproxy(":::80 v4v6", "[fd00::1]"), ipv6, no_ipv4),
-        (haproxy("*:80", "[fd00::1]"), ipv6, no_ipv4),
-        (haproxy(":::80 v6only", "[fd00::1]"), ipv6, None),
-        (nginx("listen 80; listen [::]:80;", "db"), ipv4, no_ipv6),
-        (nginx("listen [::]:80 ipv6only=off;", "db"), ipv4, no_ipv6),
-        (
-            nginx("listen [::]:80 ipv6only=off;", "[fd00::1]"),
-            ipv6,
-            no_ipv4,
-        ),
-        (nginx("listen [::]:80;", "[fd00::1]"), ipv6, None),
-    ] {
-        let imported = convert(&text);
-        assert_eq!(
-            imported.expect_warnings(warning.as_slice()).listeners(),
-            [listener],
-            "{text}"
-        );
+    for server in ["10.0.0.1", "[fd00::1]", "db"] {
+        for (text, listeners) in [
+            (haproxy(":::80 v4v6", server), &[ipv4, ipv6][..]),
+            (haproxy("ipv6@:80", server), &[ipv4, ipv6]),
+            (haproxy(":80\n bind :::80 v6only", server), &[ipv4, ipv6]),
+            (haproxy(":::80 v6only", server), &[ipv6]),
+            (haproxy("*:80", server), &[ipv4]),
+            (nginx("listen 80; listen [::]:80;", server), &[ipv4, ipv6]),
+            (nginx("listen [::]:80 ipv6only=off;", server), &[ipv4, ipv6]),
+            (nginx("listen [::]:80;", server), &[ipv6]),
+        ] {
+            let mut found = convert(&text).expect_warnings(&[]).listeners();
+            found.sort();
+            assert_eq!(found, listeners, "{text}");
+        }
     }
     let both = keepalived("", "") + &keepalived("", "").replace("10.0.0.100", "fd00::100");
-    convert(&both).expect_warnings(no_ipv6.as_slice());
+    convert(&both).expect_warnings(&["IPv6 clients cannot"]);
     // The same host names can have a pool for each family.
     let two_pools = haproxy(":80", "db") + &haproxy(":::80 v6only", "db").replace("n a", "n b");
     assert_eq!(
@@ -594,4 +583,50 @@ fn a_port_for_writes_and_reads_goes_to_the_leader() {
     same_cluster.expect_warnings(&["add a service at a second port"]);
     assert_eq!(same_cluster.config.services["kv"].route, Route::Leader);
     file("10.0.0.9").expect_warnings(&["the rule is ignored"]);
+}
+
+#[test]
+fn improving_leaves_the_defaults_of_the_system_on() {
+    let text = patroni("write", 5000, "/primary", ["", ""]);
+    let import = |improve| {
+        let input = lb_import::InputFile {
+            path: "haproxy.cfg".into(),
+            bytes: text.clone().into_bytes(),
+        };
+        lb_import::import(
+            vec![input],
+            &lb_import::ImportOptions {
+                improve,
+                ..Default::default()
+            },
+        )
+        .unwrap()
+    };
+    let [plain, improved] = [import(false), import(true)];
+    assert!(
+        plain
+            .remarks
+            .concat()
+            .contains("refused instead of waiting"),
+        "{:?}",
+        plain.remarks
+    );
+    assert!(!improved.remarks.concat().contains("Given up"));
+    let [plain, improved] = [plain, improved].map(|it| Config::parse(&it.text).unwrap());
+    for (config, is_improved) in [(plain, false), (improved, true)] {
+        let (pool, service) = (
+            config.pools.values().next().unwrap(),
+            config.services.values().next().unwrap(),
+        );
+        assert_eq!(
+            [pool.discover.is_some(), !service.queue_timeout.is_zero()],
+            [is_improved; 2]
+        );
+    }
+}
+
+#[test]
+fn a_header_after_the_version_is_sent() {
+    let check = "option httpchk\n http-check send meth GET uri /h ver HTTP/1.1\\r\\nX-Check:\\ yes";
+    convert(&haproxy(check)).expect_text(&["X-Check"]);
 }

@@ -26,7 +26,7 @@ pub(super) struct Set {
     server: ServerArgument,
     /// What to set
     key: Key,
-    /// The weight, 1 to 256, or the state: ready, drain or maint
+    /// The weight, 0 to 256, or the state: ready, drain or maint
     #[arg(add = completion::states())]
     value: String,
     #[command(flatten)]
@@ -148,7 +148,7 @@ pub(super) fn set(arguments: &Set, out: &mut dyn Write) -> Result<(), Failure> {
     };
     let Some(change) = change else {
         let fix = match arguments.key {
-            Key::Weight => "write a weight of 1 to 256",
+            Key::Weight => "write a weight of 0 to 256",
             Key::State => "write ready, drain or maint",
         };
         clap::Error::raw(ErrorKind::InvalidValue, format!("\"{value}\": {fix}\n")).exit();
@@ -156,7 +156,8 @@ pub(super) fn set(arguments: &Set, out: &mut dyn Write) -> Result<(), Failure> {
     if let Change::State {
         state: AdminState::Drain | AdminState::Maint,
         ..
-    } = change
+    }
+    | Change::Weight { weight: 0, .. } = change
     {
         arguments.confirmation.ask(&arguments.connection, &key)?;
     }

@@ -1,9 +1,10 @@
 //! `lb check`: validates a configuration.
 
+use std::env;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use lb_api::ReloadResponse;
+use lb_api::{ReloadResponse, Status, path};
 use lb_checks::credentials;
 use lb_config::text::printable;
 use lb_config::{Config, LoadError, Problem, explain_io_error};
@@ -18,7 +19,7 @@ use serde::Serialize;
 
 use super::image::ImageOptions;
 use super::run::interface;
-use super::{ConfigFile, Failure, print_json};
+use super::{ConfigFile, Failure, client, default_socket, print_json};
 
 /// The arguments of `lb check`.
 #[derive(Debug, clap::Args)]
@@ -211,7 +212,7 @@ fn check(
         .map(|(_, error)| error)
         .chain(key_file.and_then(|path| ChannelKeys::read(path).err()))
         .map(Finding::without_position);
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(config.suspicious_ports().map(Finding::without_position));
     if let Some(features) = features {
         let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
         let missing = runtime.block_on(missing_on_host(&config, features));
@@ -219,7 +220,15 @@ fn check(
         errors.extend(missing.iter().map(Finding::without_position));
         let nics = runtime.block_on(Nics::read()).unwrap_or_default();
         let addresses = host_network::addresses(&nics, &config.interfaces);
-        let mut concerns = predict_concerns(&config.clone().expand_wildcards(&addresses), &nics);
+        let socket = env::var_os("LB_SOCKET").map_or_else(default_socket, PathBuf::from);
+        let status: Status = client::fetch(&socket, path::STATUS).unwrap_or_default();
+        let own: Vec<_> = status
+            .services
+            .iter()
+            .map(|service| service.listen)
+            .collect();
+        let mut concerns =
+            predict_concerns(&config.clone().expand_wildcards(&addresses), &nics, &own);
         concerns.extend(runtime.block_on(predict_hook_concern(&config, &nics)));
         let texts = concerns.iter().map(|it| format!("{} {}", it.what, it.mend));
         warnings.extend(texts.map(Finding::without_position));

@@ -218,8 +218,9 @@ async fn send_request(
         })
 }
 
-async fn exchange(
-    stream: UnixStream,
+/// Sends one request on `stream`, and returns the status and the body of the response.
+pub(super) async fn exchange(
+    stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
     request: Builder,
     body: Vec<u8>,
 ) -> Result<(StatusCode, Vec<u8>), Box<dyn std::error::Error + Send + Sync>> {

@@ -183,6 +183,15 @@ impl Failure {
 
 /// Prints a usage error, the help or the version, and ends the process.
 pub(super) fn exit_with_usage(error: &clap::Error) -> ! {
+    if let Some(clap::error::ContextValue::String(name)) =
+        error.get(clap::error::ContextKind::InvalidSubcommand)
+        && let Some(replacement) = super::help::replacement(name)
+    {
+        log::print_last_line(&format!(
+            "lb: there is no command \"{name}\": {replacement}"
+        ));
+        std::process::exit(error.exit_code())
+    }
     let text = error.to_string();
     let hidden = hide_passwords(&text);
     // clap's own output has colours.

@@ -4,6 +4,8 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use lb_config::text::printable;
+use lb_host::process::log;
 use lb_import::{ImportOptions, InputFile, Warning, import};
 use lb_shell::agent::haproxy_file;
 
@@ -24,6 +26,10 @@ pub(super) struct Arguments {
     /// A VIP that replaces wildcards, as in `bind *:5432`. Repeat the option for IPv6
     #[arg(long, value_name = "ADDRESS")]
     address: Vec<IpAddr>,
+    /// For a known system such as Patroni, do what `lb init` would, instead of what the file did:
+    /// clients wait during a failover, checks are faster, and new members are found
+    #[arg(long)]
+    improve: bool,
 }
 
 pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), Failure> {
@@ -31,6 +37,7 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
         files,
         interface: interfaces,
         address: addresses,
+        improve,
     } = arguments;
     let mut inputs = Vec::new();
     for file in files {
@@ -44,12 +51,16 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     let options = ImportOptions {
         interfaces,
         addresses,
+        improve,
         variables: haproxy_file::variables(),
     };
     let result =
         import(inputs, &options).map_err(|failure| Failure::Problems(vec![failure.to_string()]))?;
     out.write_all(result.text.as_bytes())?;
     out.flush()?;
+    for remark in &result.remarks {
+        log::print_line(&format!("note: {}", printable(remark)));
+    }
     if result.warnings.is_empty() {
         return Ok(());
     }

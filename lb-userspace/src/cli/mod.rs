@@ -16,6 +16,7 @@ mod explain;
 mod flows;
 mod grants;
 mod handover;
+mod help;
 mod image;
 mod import;
 #[cfg(test)]
@@ -38,6 +39,7 @@ mod status;
 mod table;
 mod top;
 mod trace;
+mod trial;
 mod watch;
 
 use std::env;
@@ -46,7 +48,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use client::RequestError;
 pub use error::Failure;
 use lb_api::{ErrorResponse, ReloadResponse, path};
@@ -82,6 +84,13 @@ enum Command {
     /// Without privileges for eBPF, a URL gets hook = "none": the agent itself forwards the
     /// connections, as a proxy. A configuration file must set this key.
     Run(run::Arguments),
+    /// Try lb beside a running HAProxy, and compare where both would send clients
+    ///
+    /// Needs no privileges, takes none of the file's ports, and leaves nothing behind. The services
+    /// get free ports on 127.0.0.1. HAProxy is only read, through the statistics socket or page in its
+    /// file. Without one, lb is compared with a plain balancer that checks every 3 s. Enter or
+    /// SIGUSR1 prints the report so far, and Ctrl-C ends the trial.
+    Try(trial::Arguments),
     /// Detect the system on a host, and print a configuration for its cluster
     ///
     /// Writes the configuration to standard output. Standard error shows what was found, and what
@@ -214,6 +223,7 @@ impl Arguments {
     pub fn execute(self, out: &mut dyn Write) -> Result<(), Failure> {
         match self.command {
             Command::Run(arguments) => run::execute(arguments),
+            Command::Try(arguments) => trial::execute(arguments, out),
             Command::Init(arguments) => init::execute(arguments, out),
             Command::Detach(arguments) => detach::execute(&arguments, out),
             Command::Check(arguments) => check::execute(&arguments, out),
@@ -324,7 +334,9 @@ fn move_options_behind_command(mut arguments: Vec<OsString>) -> Vec<OsString> {
 pub fn main() -> ExitCode {
     completion::complete();
     let arguments = match image::translate(env::args_os().collect()) {
-        Ok(arguments) => Arguments::try_parse_from(move_options_behind_command(arguments))
+        Ok(arguments) => help::with_groups(Arguments::command())
+            .try_get_matches_from(move_options_behind_command(arguments))
+            .and_then(|matches| Arguments::from_arg_matches(&matches))
             .unwrap_or_else(|error| error::exit_with_usage(&error)),
         Err(failure) => return failure.report(),
     };
@@ -340,8 +352,6 @@ pub fn main() -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]

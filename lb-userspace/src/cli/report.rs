@@ -1,20 +1,21 @@
 //! `lb report`: collects the information for a bug report, without secrets.
 
 use std::io::{self, Read as _, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use lb_api::{Status, path};
 use lb_config::Config;
 use lb_config::secrets::hide_passwords;
 
-use super::{ConfigFile, Failure, default_socket};
+use super::{ConfigFile, DEFAULT_CONFIG, Failure, client, default_socket};
 
 /// The arguments of `lb report`.
 #[derive(Debug, clap::Args)]
-#[command(mut_arg("config", |arg| arg.help("The configuration file of the agent")))]
+#[command(mut_arg("config", |arg| arg.help("The configuration, if no agent runs or names the file of the agent")))]
 pub(super) struct Arguments {
     #[command(flatten)]
     config: ConfigFile,
@@ -69,10 +70,26 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
          It contains names and addresses of this host, of servers and of clients. It contains no \
          headers and no data of health checks, no tokens and no keys."
     )?;
+    let status = client::fetch::<Status>(socket, path::STATUS).ok();
+    let of_agent = status
+        .as_ref()
+        .and_then(|status| status.config_file.as_ref());
+    let file = match of_agent.filter(|_| config.path == Path::new(DEFAULT_CONFIG)) {
+        Some(file) => Path::new(file),
+        None => &config.path,
+    };
     // The path may be a URL that was meant for `lb run`.
-    let path = hide_passwords(&config.path.to_string_lossy());
-    writeln!(out, "\n## {path}\n")?;
-    match Config::load_without_secrets(&config.path) {
+    writeln!(out, "\n## {}\n", hide_passwords(&file.to_string_lossy()))?;
+    if status
+        .as_ref()
+        .is_some_and(|status| status.version == version && status.config_file.is_none())
+    {
+        writeln!(
+            out,
+            "# The agent does not use this file, but a URL or a file of HAProxy."
+        )?;
+    }
+    match Config::load_without_secrets(file) {
         Ok(text) => out.write_all(text.as_bytes())?,
         Err(error) => writeln!(out, "{}", hide_passwords(&error.to_string()))?,
     }

@@ -21,7 +21,7 @@ use super::image::ImageOptions;
 use super::{ConfigFile, Failure, init, run_dir, starting};
 
 /// How long threads may delay the exit, for example if a file system does not respond.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The arguments of `lb run`.
 #[derive(Debug, clap::Args)]
@@ -130,6 +130,7 @@ pub(super) fn execute(mut arguments: Arguments) -> Result<(), Failure> {
         interfaces: arguments.interface,
         prefers_xdp: arguments.prefer_xdp,
         on_stop: arguments.on_stop,
+        trial: None,
         kubernetes: ApiAccess::from_environment(arguments.service_account),
         resolver: SystemResolver {
             resolv_conf: arguments.resolv_conf,

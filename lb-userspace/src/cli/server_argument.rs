@@ -65,18 +65,28 @@ pub(super) struct Confirmation {
 
 impl Confirmation {
     /// Asks for a confirmation if the server leads its pool, because writes stop without it.
-    /// Scripts without a terminal are not asked.
+    /// Scripts without a terminal only get the warning.
     ///
     /// # Errors
     /// The user does not confirm the change, or no agent answers.
     pub(super) fn ask(self, connection: &Connection, server: &ServerKey) -> Result<(), Failure> {
-        if self.yes || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        if self.yes {
             return Ok(());
         }
-        let status: Status = client::fetch(&connection.socket, path::STATUS)?;
+        // Without an agent, the change itself reports the error.
+        let status = match client::fetch::<Status>(&connection.socket, path::STATUS) {
+            Err(error @ client::RequestError::Timeout { .. }) if !connection.json => {
+                return Err(error.into());
+            }
+            status => status.unwrap_or_default(),
+        };
         let Some(warning) = leader_warning(&status, server) else {
             return Ok(());
         };
+        if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+            eprintln!("warning: {warning}");
+            return Ok(());
+        }
         eprint!("{warning}\nContinue? [y/N] ");
         io::stderr().flush()?;
         let mut answer = String::new();

@@ -195,7 +195,11 @@ fn print_verdicts(
         writeln!(out, "no packets yet")?;
     }
     let mut table = Table::new(occurred)
-        .left("VERDICT", |verdict| verdict.action.clone())
+        .left("VERDICT", |verdict| match verdict.reason.as_str() {
+            // The kernel drops the packet, but the agent has a copy.
+            "queued" => "wait".to_owned(),
+            _ => verdict.action.clone(),
+        })
         .left("REASON", |verdict| verdict.reason.clone())
         .right("PACKETS", |verdict| quantity(verdict.packets))
         .right("BYTES", |verdict| quantity(verdict.bytes));

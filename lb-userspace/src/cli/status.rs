@@ -10,7 +10,7 @@ use lb_api::{
 use super::color::Severity;
 use super::starting::wait_for_socket;
 use super::stats::print_connection_log;
-use super::table::{Table, duration, or_dash};
+use super::table::{Table, duration, or_dash, wrap_for_terminal};
 use super::watch::Watch;
 use super::{Connection, Failure};
 
@@ -25,6 +25,9 @@ pub(super) struct Arguments {
 
 /// Maximum number of targets in a cell. `--json` has all of them.
 const TARGETS_SHOWN: usize = 5;
+
+/// Within this time after the start, a service may still wait for its first checks.
+const START_MS: u64 = 5000;
 
 pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
     let Arguments { watch, connection } = arguments;
@@ -42,6 +45,8 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         version,
         interface: _,
         cgroup: _,
+        config_file: _,
+        has_haproxy_admin: _,
         hook: _,
         pid,
         uptime_ms,
@@ -72,15 +77,18 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
     let uptime = duration(*uptime_ms);
     let attachment = status.attachment();
     write!(out, "lb {version} on {attachment}, pid {pid}, up {uptime}")?;
-    let failure = status
-        .failed_feature()
-        .map(|failure| format!("not ready: {failure}"));
     let urgent = concerns
         .iter()
         .find(|concern| concern.urgency == Urgency::Now);
-    let cause = urgent.map(|concern| problems.first().unwrap_or(&concern.what));
-    if let Some(text) = failure.or(cause.map(|cause| format!("failing: {cause}"))) {
-        write!(out, ", {}", Severity::Bad.paint(&printable(&text)))?;
+    // The lines below have the causes.
+    let is_starting = *uptime_ms < START_MS && status.servers().any(|(_, it)| it.check.is_none());
+    let state = match (status.failed_feature(), urgent) {
+        (Some(_), _) => Some("not ready"),
+        (None, Some(_)) if is_starting => Some("starting"),
+        (None, urgent) => urgent.map(|_| "failing"),
+    };
+    if let Some(state) = state {
+        write!(out, ", {}", Severity::Bad.paint(state))?;
     }
     writeln!(out)?;
     if let Some(error) = log_trouble {
@@ -117,7 +125,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
     print_services(services, *table_full, out)?;
     for pool in pools {
         writeln!(out)?;
-        print_pool(pool, out)?;
+        print_pool(pool, concerns, out)?;
     }
     if !draining.is_empty() {
         writeln!(out)?;
@@ -145,7 +153,11 @@ fn print_concern(concern: &Concern, out: &mut dyn Write) -> io::Result<()> {
         Urgency::Note => ("note", Severity::Warning),
     };
     let text = format!("{word}: {} {}", concern.what, concern.mend);
-    writeln!(out, "{}", severity.paint(&printable(&text)))
+    writeln!(
+        out,
+        "{}",
+        severity.paint(&wrap_for_terminal(&printable(&text)))
+    )
 }
 
 /// Prints how many connections would survive a failure of this host, and why the rest would not.
@@ -238,7 +250,7 @@ fn targets(service: &ServiceStatus) -> String {
     cell.join(" ")
 }
 
-fn print_pool(pool: &PoolStatus, out: &mut dyn Write) -> io::Result<()> {
+fn print_pool(pool: &PoolStatus, concerns: &[Concern], out: &mut dyn Write) -> io::Result<()> {
     write!(out, "pool {}", pool.name)?;
     // A pool without roles has no leader.
     match (&pool.leader, pool.term) {
@@ -250,7 +262,13 @@ fn print_pool(pool: &PoolStatus, out: &mut dyn Write) -> io::Result<()> {
         // The text may contain parts of the server's response.
         write!(out, ", members {}", printable(members))?;
     }
-    if let Some(problem) = &pool.problem {
+    // In a message, the problem starts with a capital.
+    let is_printed = |problem: &&String| {
+        concerns
+            .iter()
+            .any(|it| it.mend.contains(problem.get(1..).unwrap_or(problem)))
+    };
+    if let Some(problem) = pool.problem.as_ref().filter(|problem| !is_printed(problem)) {
         let problem = format!("problem: {}", printable(problem));
         write!(out, ", {}", Severity::Bad.paint(&problem))?;
     }

@@ -139,6 +139,41 @@ pub(super) fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
+/// Breaks a message between words, so that it fits the terminal. Scripts get one line.
+pub(super) fn wrap_for_terminal(text: &str) -> String {
+    let is_terminal = io::IsTerminal::is_terminal(&io::stdout());
+    match crossterm::terminal::size()
+        .ok()
+        .filter(|size| is_terminal && size.0 > 0)
+    {
+        Some((columns, _)) => wrap(text, usize::from(columns).min(120)),
+        None => text.to_owned(),
+    }
+}
+
+fn wrap(text: &str, width: usize) -> String {
+    let (mut wrapped, mut column) = (String::new(), 0);
+    for word in text.split(' ') {
+        let length = word.chars().count();
+        let (gap, start) = match column {
+            0 => ("", 0),
+            _ if column + 1 + length > width => ("\n  ", 2),
+            _ => (" ", column + 1),
+        };
+        wrapped.extend([gap, word]);
+        column = start + length;
+    }
+    wrapped
+}
+
+#[test]
+fn a_wrapped_message_has_indented_lines_of_whole_words() {
+    assert_eq!(
+        wrap("problem: one two three", 12),
+        "problem: one\n  two three"
+    );
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

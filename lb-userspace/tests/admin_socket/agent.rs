@@ -112,6 +112,7 @@ pub fn lb(socket: &Path, arguments: &[&str]) -> Output {
 /// Answers like an agent with two services.
 pub fn answer(query: Query) {
     match query {
+        Query::ResetServer(_, reply) => drop(reply.send(Ok(()))),
         Query::Status(answer) => drop(answer.send(Ok(status()))),
         Query::Stats(answer) => drop(answer.send(Ok(stats()))),
         Query::Snapshot(answer) => drop(answer.send(Ok(snapshot()))),
@@ -150,7 +151,12 @@ pub fn change_response(change: &Change) -> ChangeResponse {
     let (pool, server) = ("kv".into(), "n1".into());
     let what = Some(serde_json::to_string(change).unwrap());
     ChangeResponse {
-        servers: vec![OverrideStatus { pool, server, what }],
+        servers: vec![OverrideStatus {
+            pool,
+            server,
+            what,
+            configured_weight: None,
+        }],
         peers: Vec::new(),
     }
 }
@@ -203,6 +209,8 @@ pub fn status() -> Status {
         is_silent: false,
     }];
     Status {
+        config_file: None,
+        has_haproxy_admin: false,
         version: "0.2.0".into(),
         interface: "eth0".into(),
         cgroup: None,
@@ -277,6 +285,7 @@ fn service(
     targets: Vec<TargetStatus>,
 ) -> ServiceStatus {
     ServiceStatus {
+        queues_only_if_full: false,
         connections: None,
         is_imbalanced: false,
         queue: None,

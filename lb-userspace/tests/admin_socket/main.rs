@@ -558,7 +558,13 @@ fn changes_are_sent_unchanged() {
         ),
     ];
     for (arguments, body) in table {
-        assert_prints(&agent.lb(arguments), &format!("kv/n1: {body}\n"));
+        let output = agent.lb(arguments);
+        assert_eq!(text(&output.stdout), format!("kv/n1: {body}\n"));
+        assert_eq!(output.status.code(), Some(0));
+        let stops_the_leader =
+            ["drain", "remove"].contains(&arguments[0]) || arguments.contains(&"maint");
+        let is_warned = text(&output.stderr).starts_with("warning: kv/n1 is the leader");
+        assert_eq!(is_warned, stops_the_leader, "{arguments:?}");
     }
     for invalid_arguments in [
         &["set", "n1", "weight", "5"][..],

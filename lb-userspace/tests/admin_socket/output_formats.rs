@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use lb_api::{COLUMNS, Status, answer_haproxy_command, show_stat};
+use lb_api::{COLUMNS, HaproxyAction, Status, interpret_haproxy_command, show_stat};
 use lb_shell::operator::admin::Query;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::pty::openpty;
@@ -312,4 +312,11 @@ fn watch_reports_a_lost_agent() {
     assert!(lines.any(|line| line.unwrap() == error));
     lb.kill().unwrap();
     lb.wait().unwrap();
+}
+
+fn answer_haproxy_command(command: &str, status: &lb_api::Status, stats: &lb_api::Stats) -> String {
+    match interpret_haproxy_command(command, status, stats) {
+        HaproxyAction::Answer(text) => text,
+        action => panic!("{action:?}"),
+    }
 }

@@ -134,7 +134,7 @@ impl Agent {
         (connect(self.address()), server.accept())
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    pub fn command(&self, arguments: &[&str]) -> Command {
         let limit = self.files_max.map(|files| format!("ulimit -n {files} && "));
         // The user may have no access to the build directory, so the program is passed as an open
         // file.

@@ -16,6 +16,7 @@ mod passwords;
 mod selection;
 mod server;
 mod stored_state;
+mod trial;
 mod user;
 
 use std::io::{ErrorKind, Read as _, Write as _};

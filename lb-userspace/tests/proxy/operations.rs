@@ -131,18 +131,26 @@ fn flows_lists_a_connection_and_reset_ends_only_this_one() {
 #[test]
 fn trace_shows_the_server_or_the_rule_that_rejects_a_client() {
     let server = Server::new(LEADER);
-    let agent = Agent::start(&[&server], &format!("{TO_LEADER}\ndeny = [\"10.0.0.0/8\"]"));
+    let agent = Agent::start(
+        &[&server],
+        &format!("{TO_LEADER}\ndeny = [\"127.1.0.0/16\"]"),
+    );
     agent.wait_for_targets(&["n1"]);
     let trace = agent.lb(&["trace", "127.0.0.1:4000", "s"]);
     assert!(
         trace.contains(&format!("to n1 ({})", server.address())),
         "{trace}"
     );
-    let denied = agent.output(&["trace", "10.0.0.1", "s"]);
+    let denied = agent.output(&["trace", "127.1.0.1", "s"]);
     assert_eq!(denied.status.code(), Some(1));
     assert!(
-        String::from_utf8_lossy(&denied.stdout).contains("deny 10.0.0.0/8"),
+        String::from_utf8_lossy(&denied.stdout).contains("deny 127.1.0.0/16"),
         "{denied:?}"
+    );
+    let remote = agent.output(&["trace", "10.0.0.1", "s"]);
+    assert!(
+        String::from_utf8_lossy(&remote.stdout).contains("only programs on this host"),
+        "{remote:?}"
     );
     assert!(server.try_accept().is_none());
 }

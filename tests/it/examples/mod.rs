@@ -15,6 +15,7 @@ mod etcd;
 mod failover;
 mod galera;
 mod haproxy_comparison;
+mod haproxy_socket;
 mod imported;
 mod keepalived_init;
 mod kube_apiserver;

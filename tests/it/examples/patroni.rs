@@ -1,6 +1,7 @@
 //! The example `examples/patroni`: PostgreSQL with Patroni.
 
 mod pgbouncer;
+mod trial;
 mod without_file;
 
 use std::fs::{self, Permissions};
@@ -221,6 +222,7 @@ fn writes_follow_the_primary_of_patroni_and_reads_its_replicas() {
     check_query_cancellation_through_the_read_service(&example);
     check_writes_while_patroni_cannot_query_the_primary(&mut example);
     pgbouncer::check_switchovers(&example);
+    trial::check_beside_haproxy(&example);
     example.wait_for_all_nodes();
     // With this setting, a promoted server holds the leader lock for three seconds before it
     // accepts writes.

@@ -20,7 +20,7 @@ impl Status {
             }
             let cause = pool.map(|pool| self.why_no_target(service, pool));
             let cause = cause.unwrap_or_else(|| unknown_cause(service));
-            let has_queue = service.queue.is_some();
+            let has_queue = service.queue.is_some() && !service.queues_only_if_full;
             let services = causes.entry((has_queue, cause)).or_default();
             services.push(service.name.as_str());
         }
@@ -66,6 +66,14 @@ impl Status {
                 ),
             );
         }
+        if pool
+            .servers
+            .iter()
+            .all(|server| server.check.is_none() && server.host.is_none())
+        {
+            let fix = "That ends with the first answer of a server.".to_owned();
+            return (format!("the first checks of {name} are still running"), fix);
+        }
         let is_up = |server: &ServerStatus| server.state == ServerState::Up;
         // During a failover, the refusal of a server of another cluster is not the cause.
         let refused = pool
@@ -83,7 +91,18 @@ impl Status {
             return (format!("no server of {name} is UP"), main_fix(pool));
         }
         if needs_leader {
-            return (format!("{name} has no leader"), leader_advice(pool));
+            let mut advice = leader_advice(pool);
+            if pool
+                .servers
+                .iter()
+                .filter(|server| server.role == Role::Leader)
+                .count()
+                > 1
+            {
+                advice += " If each of them should get clients, as with shards, write a pool for each, \
+                           or a check of the leader's path with route = \"any\".";
+            }
+            return (format!("{name} has no leader"), advice);
         }
         unknown_cause(service)
     }

@@ -3,8 +3,9 @@
 use lb_config::text::shorten;
 use serde_json::{Value, json};
 
+use super::admin::{self, HaproxyAction};
 use super::typed::Field;
-use super::{Kind, Row, csv_header, for_each_row, write_line};
+use super::{Kind, Row, backends, csv_header, for_each_row, write_line};
 use crate::{ServerState, Stats, Status, printable};
 
 const HELP: &str = "The following commands are valid at this level:\n  \
@@ -25,18 +26,32 @@ const STATE_COLUMNS: &str = "be_id be_name srv_id srv_name srv_addr srv_op_state
     srv_check_health srv_check_state srv_agent_state bk_f_forced_id srv_f_forced_id srv_fqdn \
     srv_port srvrecord srv_use_ssl srv_check_port srv_check_addr srv_agent_addr srv_agent_port";
 
-/// Returns the answer to one command.
+/// Returns what the agent must do for one command.
 #[must_use]
-pub fn answer_haproxy_command(command: &str, status: &Status, stats: &Stats) -> String {
+pub fn interpret_haproxy_command(command: &str, status: &Status, stats: &Stats) -> HaproxyAction {
     let words: Vec<&str> = command.split_whitespace().collect();
+    let help = || match status.has_haproxy_admin {
+        true => format!("{HELP}{}", admin::HELP),
+        false => HELP.to_owned(),
+    };
     let answer = match &words[..] {
         ["show", "stat", arguments @ ..] => show_stat(arguments, status, stats),
         ["show", "info", arguments @ ..] => show_info(arguments, status, stats),
         ["show", "servers", "state", arguments @ ..] => show_servers_state(arguments, status),
-        ["help"] => Ok(HELP.to_owned()),
-        _ => Err(format!("Unknown command: '{}'.\n{HELP}", quote(command))),
+        ["help"] => Ok(help()),
+        _ => match admin::interpret(&words, status) {
+            Some(Ok(action)) => return action,
+            Some(Err(error)) => Err(error),
+            None => {
+                let (command, instead) = (quote(command), admin::replacement(&words));
+                Err(format!(
+                    "Unknown command: '{command}'. {instead}\n{}",
+                    help()
+                ))
+            }
+        },
     };
-    answer.unwrap_or_else(|error| error)
+    HaproxyAction::Answer(answer.unwrap_or_else(|error| error))
 }
 
 fn quote(text: &str) -> String {
@@ -48,10 +63,14 @@ fn unsupported(arguments: &[&str]) -> String {
     format!("Unsupported argument: '{arguments}'.\n{HELP}")
 }
 
-/// Returns the number of the service with this name, starting at 1.
+/// Returns the number of the backend or of the service with this name, starting at 1.
 fn find_service(name: &str, status: &Status) -> Option<usize> {
+    let backend = backends(status)
+        .into_iter()
+        .find(|(_, backend)| backend.0 == name);
     let mut services = status.services.iter();
-    Some(1 + services.position(|service| service.name.as_str() == name)?)
+    let service = || Some(1 + services.position(|service| service.name.as_str() == name)?);
+    backend.map(|(position, _)| position).or_else(service)
 }
 
 /// Selects lines of `show stat`.
@@ -161,9 +180,14 @@ fn info_fields(status: &Status, stats: &Stats) -> Vec<Field> {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
     let connections_max = stats.table.connections_max();
     let uptime = format!("{days}d {hours}h{minutes:02}m{:02}s", seconds % 60);
+    // Ansible only drains a server if this is a version of HAProxy that has the command.
+    let version = match status.has_haproxy_admin {
+        true => format!("2.6.0-lb-{}", status.version),
+        false => status.version.clone(),
+    };
     let fields = [
         (0, "Name", "POS:str", "lb".to_owned()),
-        (1, "Version", "POS:str", status.version.clone()),
+        (1, "Version", "POS:str", version),
         (2, "Release_date", "POS:str", "-".to_owned()),
         (4, "Nbproc", "CGS:u32", "1".to_owned()),
         (5, "Process_num", "KGP:u32", "1".to_owned()),
@@ -198,10 +222,11 @@ fn show_servers_state(arguments: &[&str], status: &Status) -> Result<String, Str
         [_, rest @ ..] => return Err(unsupported(rest)),
     };
     let mut lines = format!("1\n# {STATE_COLUMNS}\n");
-    let services = (1..).zip(&status.services);
-    for (service_id, service) in services.filter(|(id, _)| selected.is_none_or(|only| only == *id))
+    let backends = backends(status).into_iter();
+    for (service_id, (backend, services)) in
+        backends.filter(|(id, _)| selected.is_none_or(|only| only == *id))
     {
-        let pool = status.pool(&service.pool);
+        let pool = status.pool(&services[0].pool);
         let servers = pool.map_or(&[][..], |pool| &pool.servers);
         for (server_id, server) in (1..).zip(servers) {
             // HAProxy's operational states are 0 (stopped), 2 (running) and 3 (stopping). Its
@@ -216,7 +241,7 @@ fn show_servers_state(arguments: &[&str], status: &Status) -> Result<String, Str
             lines += &format!(
                 "{service_id} {} {server_id} {} {} {operational} {administrative} {weight} {weight} \
                  {} 0 0 0 0 0 0 0 - {} - 0 {} {} - 0\n",
-                service.name,
+                backend,
                 server.name,
                 address.ip(),
                 server.since_ms / 1000,

@@ -6,18 +6,20 @@
 
 mod kept;
 mod response;
+mod token;
 
 use std::fmt::Display;
 use std::io::{self, Write as _};
 use std::time::Duration;
 
-use hyper::header::{ACCEPT, HOST, HeaderName, HeaderValue, USER_AGENT};
+use hyper::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Method, StatusCode};
 pub use kept::{KeptConnection, Usage};
 use lb_config::RoleRequest;
 use response::{Framing, HEADERS_MAX, ResponseReader};
 use rustix::net::sockopt::set_tcp_user_timeout;
 use thiserror::Error;
+pub use token::Token;
 
 use super::close;
 use super::connect::{Purpose, send_request};
@@ -28,7 +30,8 @@ use crate::credentials::explain_tls_error;
 /// Maximum size of the response header in bytes.
 const HEADER_MAX: usize = 16 * 1024;
 /// Maximum size of the body in bytes. The rest is not read, and the status is still used.
-pub const BODY_MAX: usize = 64 * 1024;
+/// Consul's answer grows with its services, by about a kilobyte for each.
+pub const BODY_MAX: usize = 4 << 20;
 
 /// Reason why a request failed.
 #[derive(Debug, Error)]
@@ -188,7 +191,22 @@ impl<'a> Session<'a> {
     ///
     /// # Errors
     /// See [`RequestError`]. The caller has to set a timeout.
-    pub async fn send(&mut self, mut check_request: Request<'_>) -> Result<Response, RequestError> {
+    pub async fn send(&mut self, check_request: Request<'_>) -> Result<Response, RequestError> {
+        let result = self.send_once(check_request).await;
+        match (&result, self.peer.token()) {
+            (Err(RequestError::LoginRejected(_)), Some(token)) => {
+                // Boxed, because this future is large and rarely needed.
+                Box::pin(token.renew(self)).await?;
+                Box::pin(self.send_once(check_request)).await
+            }
+            _ => result,
+        }
+    }
+
+    async fn send_once(
+        &mut self,
+        mut check_request: Request<'_>,
+    ) -> Result<Response, RequestError> {
         check_request.is_last &= !self.keeps_connection;
         let connection = self.connection.take();
         if let Some(mut connection) = connection
@@ -219,7 +237,7 @@ impl<'a> Session<'a> {
             .map_err(RequestError::Connect)?;
         send_request(&mut stream, &request).await;
         let mut reader = ResponseReader::start(&mut stream, self.answer_start).await?;
-        let (head, framing) = reader.read_head(check_request.method).await?;
+        let (mut head, framing) = reader.read_head(check_request.method).await?;
         self.can_keep &=
             head.is_http_1_1 && framing != Framing::Close && kept::is_event_driven(&head.headers);
         let (body, truncated) = reader.read_body(framing).await?;
@@ -235,6 +253,10 @@ impl<'a> Session<'a> {
         // With authentication, etcd's gateway rejects such a certificate, but serves its clients.
         if head.status == StatusCode::BAD_REQUEST && body.starts_with(b"CommonName of client") {
             return Err(RequestError::CertificateHasName);
+        }
+        // This is how etcd asks for a login.
+        if head.status == StatusCode::BAD_REQUEST && token::asks_for_login(&body) {
+            head.status = StatusCode::UNAUTHORIZED;
         }
         let is_denied = matches!(
             head.status,
@@ -284,7 +306,15 @@ impl<'a> Session<'a> {
                 write!(request, "{spelling}: {value}\r\n")?;
             }
         }
+        let token = self.peer.token().and_then(Token::value);
         for (name, value) in configured_headers {
+            let value = token
+                .as_ref()
+                .filter(|_| name == AUTHORIZATION)
+                .unwrap_or(value);
+            if name == AUTHORIZATION && self.peer.token().is_some_and(|it| it.path == path) {
+                continue;
+            }
             let line = [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"];
             request.extend(line.concat());
         }

@@ -109,23 +109,19 @@ fn check_page(
             format!("{status_text}, but {what}"),
         )
     };
-    let truncation_note = match answer.truncated {
-        true => format!(" in its first {BODY_MAX} bytes"),
-        false => String::new(),
-    };
     if let Some(pattern) = expected_body
         && !pattern.matches(&answer.body)
     {
         let body = peer.quote(&answer.body);
         return failed(format!(
-            "the body does not contain the expected text{truncation_note}: {body}"
+            "the body does not contain the expected text: {body}"
         ));
     }
     if let Some(test) = expected_json {
         match serde_json::from_slice::<Json>(&answer.body) {
             Err(_) => {
                 let body = peer.quote(&answer.body);
-                return failed(format!("the body is not JSON{truncation_note}: {body}"));
+                return failed(format!("the body is not JSON: {body}"));
             }
             Ok(json) if !test.matches(&json) => {
                 let found = json.pointer(&test.pointer);
@@ -225,7 +221,15 @@ async fn find_role_by_answer(
 
 /// Returns for example `503 Service Unavailable at /primary`.
 fn describe_status(peer: &Peer, path: &str, answer: &Response) -> String {
-    format!("{} at {}", answer.status, peer.redact_setting(path))
+    let size = answer
+        .truncated
+        .then(|| format!(" (only its first {BODY_MAX} bytes are read)"));
+    format!(
+        "{} at {}{}",
+        answer.status,
+        peer.redact_setting(path),
+        size.unwrap_or_default()
+    )
 }
 
 /// Requests the paths that services have in `replica`, and adds the passed tests to `report`.

@@ -19,6 +19,7 @@ use tokio_rustls::rustls::{self, ClientConfig, ClientConnection, HandshakeKind};
 use tracing::warn;
 
 use super::connect::{Purpose, SourcePorts, connect};
+use super::http::Token;
 use super::recognition::Recognition;
 use super::stream::Stream;
 use crate::credentials::{
@@ -61,6 +62,14 @@ impl PoolCredentials {
         Peer {
             send_proxy: pool.check_proxy_version(server),
             recognition: Recognition::new(pool, server, ports).map(Arc::new),
+            token: (pool.check.login_path.clone())
+                .zip(
+                    pool.check
+                        .login
+                        .as_ref()
+                        .and_then(|login| login.user.clone()),
+                )
+                .map(|(path, user)| Arc::new(Token::new(path, user))),
             ..Peer::new(address, ports, files, &self.secrets, server)
         }
     }
@@ -88,6 +97,7 @@ pub struct Peer {
     pub send_proxy: Option<ProxyVersion>,
     /// `None` if the server gets the secrets without being recognized first.
     pub recognition: Option<Arc<Recognition>>,
+    token: Option<Arc<Token>>,
     /// `None` if no TLS, no headers and no login are configured.
     security: Option<Arc<PeerSecurity>>,
     secrets: Arc<Secrets>,
@@ -169,6 +179,7 @@ impl Peer {
             ports,
             send_proxy: None,
             recognition: None,
+            token: None,
             security,
             secrets: Arc::clone(secrets),
         }
@@ -182,6 +193,7 @@ impl Peer {
             ports: SourcePorts::outside(&(1024..=32_767)),
             send_proxy: None,
             recognition: None,
+            token: None,
             security: None,
             secrets: Arc::default(),
         }
@@ -270,6 +282,11 @@ impl Peer {
             .map_err(|why| io::Error::other(why.to_string()))
     }
 
+    /// Returns the token, if the server exchanges the login for one.
+    pub fn token(&self) -> Option<&Token> {
+        self.token.as_deref()
+    }
+
     /// Returns true if the pool has a `login`.
     pub fn has_login(&self) -> bool {
         let security = self.security.as_ref();
@@ -278,9 +295,15 @@ impl Peer {
 
     /// Removes secrets from a server's answer, because some servers echo the request.
     pub fn redact(&self, answer: &[u8]) -> String {
+        let mut token = Secrets::default();
+        if let Some(value) = self.token().and_then(Token::value) {
+            token.add(value.as_bytes());
+        }
         let security = self.security.as_ref();
         match security.and_then(|security| security.files.current()) {
-            Some(credentials) => Secrets::hide_all(&[&self.secrets, &credentials.secrets], answer),
+            Some(credentials) => {
+                Secrets::hide_all(&[&self.secrets, &credentials.secrets, &token], answer)
+            }
             None => Secrets::hide_all(&[&self.secrets], answer),
         }
     }

@@ -35,6 +35,8 @@ pub struct Check {
     pub last_resort: Option<Condition>,
     /// If a check gets no answer in time but this HTTP path does, the server is only busy.
     pub alive_path: Option<String>,
+    /// The HTTP path that exchanges the login for a token, as in etcd.
+    pub login_path: Option<String>,
     /// Whether checks begin with a header of the PROXY protocol. For the default, see
     /// [`Pool::check_proxy_version`](super::Pool::check_proxy_version).
     pub send_proxy: Option<bool>,
@@ -103,6 +105,7 @@ impl Check {
             service_port: true,
             last_resort: None,
             alive_path: None,
+            login_path: None,
             send_proxy: None,
             interval: Self::INTERVAL,
             fast_interval: Self::default_fast_interval(Self::INTERVAL),

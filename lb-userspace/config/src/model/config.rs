@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{Log, Mode, Peers, Pool, Service, Web, print};
+use super::{HaproxySocket, Log, Mode, Peers, Pool, Service, Web, print};
 use crate::base::name::{PoolName, ServiceName};
 use crate::words;
 
@@ -42,6 +42,8 @@ pub struct Config {
     pub peers: Option<Peers>,
     /// The port for metrics, the web page and the API.
     pub web: Web,
+    /// The socket with the commands of HAProxy.
+    pub haproxy_socket: HaproxySocket,
     /// The connection log.
     pub log: Log,
     /// The named sets of servers.
@@ -75,6 +77,26 @@ impl Config {
     /// Returns true if `service` also has clients behind interfaces without the kernel program.
     pub fn serves_other_interfaces(&self, service: &Service) -> bool {
         service.mode == Mode::Proxy || self.has_default_interfaces && self.has_fallback(service)
+    }
+
+    /// Returns a message for each pool whose clients go to the port of its cluster manager, such as
+    /// Patroni's API. All checks pass then, but no client works.
+    pub fn suspicious_ports(&self) -> impl Iterator<Item = String> {
+        self.services.values().filter(|it| !it.name.has_address()).filter_map(|service| {
+            let pool = self.pools.get(&service.pool)?;
+            // Only such a manager has checks over HTTP, and sessions in another protocol.
+            let is_managed = pool.sessions.is_some() && pool.check.kind.protocol().is_none();
+            let hosts = pool.host_servers.iter().filter_map(|it| it.host.port());
+            let mut ports = pool.servers.iter().map(|it| it.address.port()).chain(hosts);
+            let port = pool.check.port.filter(|_| is_managed)?;
+            ports.any(|own| service.server_port.unwrap_or(own) == port).then(|| {
+                format!(
+                    "the clients of {} go to port {port}, which only answers health checks; write the \
+                     port of the database in the servers' addresses, or none",
+                    service.name
+                )
+            })
+        })
     }
 
     /// Returns true if only the proxy connects to the servers of the pool. The proxy reaches any

@@ -52,4 +52,4 @@ pub use secrets::Secrets;
 pub use service::{Pause, QuietTime, Service};
 pub use sessions::{SessionState, Sessions};
 pub use system::{InitHints, MemberSearch, System};
-pub use web::{Certificate, StatisticsPage, Web};
+pub use web::{Certificate, HaproxySocket, StatisticsPage, Web};

@@ -1,4 +1,4 @@
-//! `[web]`: the port for metrics, the web page and the API.
+//! `[web]` and `[haproxy_socket]`: where monitoring and scripts reach the agent.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -49,6 +49,15 @@ impl fmt::Debug for StatisticsPage {
         let mut page = out.debug_struct("StatisticsPage");
         page.field("path", &self.path).finish_non_exhaustive()
     }
+}
+
+/// `[haproxy_socket]`: the socket with the commands of HAProxy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct HaproxySocket {
+    /// Whether it takes the commands that change servers.
+    pub admin: bool,
+    /// A further path, beside that in the run directory.
+    pub path: Option<PathBuf>,
 }
 
 /// The files with a certificate and its key. They may be the same file.

@@ -94,8 +94,14 @@ pub(super) fn read(mut fields: Fields<'_>, role_key: RoleTable) -> Check {
         .table("last_resort", "last_resort")
         .and_then(read_condition);
     match check.kind {
-        CheckKind::Http { .. } => check.alive_path = fields.read("alive_path", value::path),
-        _ => fields.report_unsupported_keys(&["alive_path"], "only for an http check; remove it"),
+        CheckKind::Http { .. } => {
+            check.alive_path = fields.read("alive_path", value::path);
+            check.login_path = fields.read("login_path", value::path);
+        }
+        _ => fields.report_unsupported_keys(
+            &["alive_path", "login_path"],
+            "only for an http check; remove it",
+        ),
     }
     check.send_proxy = fields.read("send_proxy", value::boolean);
     fields.set("rise", value::number(COUNT_RANGE), &mut check.rise);

@@ -202,6 +202,8 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let peers = peers.and_then(|fields| peers::read(fields, vips));
     let web = fields.table("web", "[web]");
     let web = web.map(web::read);
+    let haproxy_socket = fields.table("haproxy_socket", "[haproxy_socket]");
+    let haproxy_socket = haproxy_socket.map(web::read_haproxy_socket);
     let pools = fields.named_tables("pool").map(read_pools);
     let services = fields.named_tables("service");
     let is_obeyed = firewall == Some(crate::model::Firewall::Obey);
@@ -261,6 +263,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
         },
         peers: parsed.peers.map(|parsed| parsed.peers),
         web: parsed.web.web,
+        haproxy_socket: haproxy_socket.unwrap_or_default(),
         log: log.unwrap_or_default(),
         pools: pools.map(|(name, parsed)| (name, parsed.pool)).collect(),
         services: services

@@ -1,4 +1,4 @@
-//! Reads `[web]`.
+//! Reads `[web]` and `[haproxy_socket]`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,10 +8,10 @@ use toml::de::DeValue;
 
 use crate::base::address::explain_invalid_socket_address;
 use crate::base::name::ServiceName;
-use crate::model::{Certificate, Web};
+use crate::model::{Certificate, HaproxySocket, Web};
 use crate::parser::fields::Fields;
 use crate::parser::problem::Problems;
-use crate::parser::value::{parse_path, text};
+use crate::parser::value::{boolean, parse_path, text};
 
 /// The settings of `[web]`, with the position of `listen`.
 #[derive(Default)]
@@ -45,6 +45,15 @@ pub(super) fn read(mut fields: Fields<'_>) -> ParsedWeb {
         ..Web::default()
     };
     ParsedWeb { web, listen }
+}
+
+pub(super) fn read_haproxy_socket(mut fields: Fields<'_>) -> HaproxySocket {
+    let socket = HaproxySocket {
+        admin: fields.read("admin", boolean).unwrap_or_default(),
+        path: fields.read("path", parse_path),
+    };
+    fields.report_unknown_keys();
+    socket
 }
 
 impl ParsedWeb {

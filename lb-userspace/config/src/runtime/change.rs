@@ -17,7 +17,7 @@ pub enum Change {
         pool: PoolName,
         /// The server.
         server: ServerName,
-        /// 1 to 256.
+        /// 1 to 256, or 0 for no new connections.
         weight: u32,
     },
     /// Changes the administrative state. `ready` reverts an earlier `drain` or `maint`.

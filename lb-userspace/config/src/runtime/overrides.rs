@@ -154,7 +154,12 @@ impl Overrides {
                 server,
                 weight,
             } => {
-                let weight = check_weight(weight)?;
+                // As in HAProxy, 0 stops new connections, and keeps the open ones.
+                let weight = if weight == 0 {
+                    0
+                } else {
+                    check_weight(weight)?
+                };
                 self.change_server(file, clock, (pool, server), |server_override| {
                     server_override.weight = Some(weight)
                 })

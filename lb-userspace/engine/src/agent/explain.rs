@@ -232,6 +232,7 @@ fn explain_service(
         (Usability::Down, _) => "DOWN",
         (Usability::Maint, _) => "MAINT",
         (Usability::Draining, _) => "draining",
+        (Usability::NoWeight, _) if member.server.weight == 0 => "its weight is 0",
         (Usability::NoWeight, _) => "its agent check reports weight 0",
         (Usability::Up, _) if candidate.suspect_leader => {
             "its role is in doubt; open connections continue"

@@ -172,6 +172,7 @@ impl Agent {
             connections: None,
             is_imbalanced: false,
             queue: None,
+            queues_only_if_full: service.queue_when == lb_config::QueueWhen::Full,
             max_connections: service.max_connections,
             since_ms: milliseconds(now.saturating_duration_since(since)),
         }

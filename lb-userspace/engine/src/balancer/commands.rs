@@ -162,7 +162,12 @@ impl Balancer {
             let found = layers.overrides.iter().find(|(other, _)| **other == key);
             let what = found.map(|(_, server_override)| server_override.to_string());
             let (pool, server) = key;
-            OverrideStatus { pool, server, what }
+            OverrideStatus {
+                pool,
+                server,
+                what,
+                configured_weight: None,
+            }
         };
         let servers: Vec<OverrideStatus> = changed.into_iter().map(status).collect();
         let change = match request.change {

@@ -150,6 +150,11 @@ impl Balancer {
         &self.network
     }
 
+    /// Returns the configuration as the file has it.
+    pub fn file(&self) -> std::sync::Arc<Config> {
+        self.layers.file.clone()
+    }
+
     /// Returns the overrides of operators.
     pub const fn overrides(&self) -> &Overrides {
         &self.layers.overrides

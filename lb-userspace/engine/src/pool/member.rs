@@ -278,7 +278,11 @@ impl Member {
             (_, _, AdminState::Maint) => Usability::Maint,
             (_, _, AdminState::Drain) => Usability::Draining,
             (Phase::Unchecked, ..) => Usability::Unchecked,
-            (Phase::Up { .. }, ..) if self.agent_check.share.is_zero() => Usability::NoWeight,
+            (Phase::Up { .. }, ..)
+                if self.agent_check.share.is_zero() || self.server.weight == 0 =>
+            {
+                Usability::NoWeight
+            }
             (Phase::Up { .. }, ..) => in_cluster,
         }
     }

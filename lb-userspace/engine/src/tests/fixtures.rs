@@ -119,6 +119,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
 pub fn config(services: &[Service]) -> Config {
     let pool = pool();
     Config {
+        haproxy_socket: Default::default(),
         has_default_interfaces: false,
         interfaces: vec!["eth0".into()],
         cgroup: LocalClients::default(),

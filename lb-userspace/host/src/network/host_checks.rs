@@ -91,13 +91,14 @@ impl Settings {
 }
 
 /// Returns the warnings about the firewall and about other programs that an agent with `config` would
-/// have. Runs programs, and waits for them.
+/// have. An agent that runs now has the listeners at `own`. Runs programs, and waits for them.
 #[must_use]
-pub fn predict_concerns(config: &Config, nics: &Nics) -> Vec<Concern> {
+pub fn predict_concerns(config: &Config, nics: &Nics, own: &[SocketAddr]) -> Vec<Concern> {
     let settings = Settings::of(config);
     let has_nic = !config.interfaces.is_empty() || config.needs_default_interfaces();
     let is_bypassed = has_nic && settings.may_surprise() && firewall::filters_input();
     let mut concerns = Vec::from_iter(shadowed_ports::check(nics, &settings));
+    concerns.extend(shadowed_ports::predict_conflict(config, own));
     concerns.extend(is_bypassed.then(firewall_concern));
     concerns
 }

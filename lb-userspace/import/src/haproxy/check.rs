@@ -153,7 +153,7 @@ impl CheckLines {
             "smtpchk" => server_protocols::smtp_check(),
             "ldap-check" => server_protocols::ldap_check(),
             _ => {
-                kind.info("`lb` only tests that the port accepts connections", notes);
+                kind.warn_minor("`lb` only tests that the port accepts connections", notes);
                 CheckRequest::CONNECT
             }
         };
@@ -220,7 +220,14 @@ impl Connection {
                     }
                 }
                 "ssl" => connection.tls = true,
-                "comment" | "sni" | "alpn" | "proto" => drop(words.next()),
+                "comment" => drop(words.next()),
+                "sni" | "alpn" | "proto" => {
+                    words.next();
+                    step.warn_minor(
+                        "checks use HTTP/1.1, and the name in `tls.server_name`",
+                        notes,
+                    );
+                }
                 "default" | "linger" => {}
                 _ => {
                     let reason = format!("`lb` does not support the option `{word}`");
@@ -237,6 +244,13 @@ impl Connection {
 fn split_connections(steps: &[Line], notes: &mut Notes) -> Vec<Connection> {
     let mut connections: Vec<Connection> = Vec::new();
     for step in steps {
+        let has_format = step
+            .words
+            .iter()
+            .any(|word| word.ends_with("-lf") || word == "hdr");
+        if has_format && step.words.iter().any(|word| word.contains("%[")) {
+            step.warn_minor("`lb` sends `%[…]` as it is, without its value", notes);
+        }
         match step.lowercase_word(1).as_str() {
             "connect" => connections.push(Connection::read(step, notes)),
             "send" | "send-lf" | "send-binary" | "send-binary-lf" | "expect" => {
@@ -304,14 +318,11 @@ fn http_check(kind: &Line, steps: &[Line], ports: ServerPorts, notes: &mut Notes
         [method, path, ..] => (method.as_str(), path.as_str()),
     };
     // `option httpchk GET / HTTP/1.1\r\nHost:\ example.com`, the syntax before HAProxy 2.2.
-    let version = kind.words_from(4).join(" ");
-    let headers = version.split("\r\n").skip(1);
-    let headers = headers.filter_map(|line| line.split_once(':'));
-    let headers = headers.map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
+    let headers = headers_after_version(&kind.words_from(4).join(" "));
     let mut request = Request {
         method: method.to_owned(),
         path: path.to_owned(),
-        headers: headers.collect(),
+        headers,
         statuses: None,
         body: Vec::new(),
     };
@@ -340,6 +351,17 @@ fn http_check(kind: &Line, steps: &[Line], ports: ServerPorts, notes: &mut Notes
     settings
 }
 
+/// Returns the headers in `HTTP/1.1\r\nHost: example.com`.
+fn headers_after_version(version: &str) -> BTreeMap<String, String> {
+    let headers = version
+        .split("\r\n")
+        .skip(1)
+        .filter_map(|line| line.split_once(':'));
+    headers
+        .map(|(name, value)| (name.to_owned(), value.trim().to_owned()))
+        .collect()
+}
+
 /// Splits `OPTIONS/master`, a frequent typo in guides for Patroni, into method and path. The typo
 /// works in HAProxy, because Patroni looks for the role anywhere in the path.
 fn split_method(path: &str) -> (&str, &str) {
@@ -365,7 +387,8 @@ impl Request {
             match word.to_ascii_lowercase().as_str() {
                 "meth" => self.method = value(),
                 "uri" | "uri-lf" => self.path = value(),
-                "ver" | "comment" => drop(value()),
+                "ver" => self.headers.extend(headers_after_version(&value())),
+                "comment" => drop(value()),
                 "hdr" => {
                     self.headers.insert(value(), value());
                 }

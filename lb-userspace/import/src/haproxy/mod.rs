@@ -13,6 +13,7 @@ mod resets;
 mod sections;
 mod server;
 mod services;
+mod sockets;
 mod statistics;
 mod time;
 mod tracking;
@@ -24,6 +25,7 @@ use proxy::{Proxy, StickTable};
 use sections::{Kind, Section};
 use server::BaseDirectories;
 use services::Builder;
+pub use sockets::StatisticsSource;
 
 use super::line::Line;
 use super::mapping::{DIRECTIVES, Effect, OLD_PROCESS_ONLY, OWN_NAME_SERVER};
@@ -47,6 +49,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
     let mut proxies = Vec::new();
     let statistics_sections = proxy::find_statistics_sections(&sections);
     source.statistics = statistics::read(&sections, &statistics_sections);
+    sockets::read(&sections, &mut source);
     for section in &sections {
         let own_lines = section.lines.iter().filter(|line| !line.inherited);
         for line in own_lines.filter(|_| section.kind != Kind::Other) {
@@ -59,6 +62,10 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
             Kind::Defaults => {}
             // `report_name_servers` reports a `resolvers` section if a server uses it.
             Kind::Other if has_name_servers(section) => {}
+            Kind::Other if section.lines.iter().any(is_service_of_its_own) => {
+                let reason = "`lb` runs no other programs, and forwards no logs";
+                source.notes.warn_minor(section.line, &section.name, reason);
+            }
             Kind::Other => {
                 let reason = "applies only to HAProxy itself";
                 source.notes.info(section.line, &section.name, reason);
@@ -67,9 +74,15 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
                 if statistics_sections.contains(&section.line) =>
             {
                 if !probes::report_probe_port(section, &mut source.notes) {
-                    let reason = "use `lb status`, `lb stats` and the port of `[web]`";
-                    let name = format!("section {}", section.name);
-                    source.notes.info(section.line, name, reason);
+                    let reason = "statistics and metrics move to 127.0.0.1:8404. If monitoring on other \
+                                  hosts reads them, set `listen` and `token_file` in `[web]`";
+                    for line in section
+                        .lines
+                        .iter()
+                        .filter(|line| line.lowercase_word(0) == "bind")
+                    {
+                        line.warn_minor(reason, &mut source.notes);
+                    }
                 }
             }
             Kind::Frontend | Kind::Backend | Kind::Listen => {
@@ -102,6 +115,12 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
     };
     builder.run()?;
     Ok(source)
+}
+
+/// Returns true for the main line of a section `program` or `log-forward`.
+fn is_service_of_its_own(line: &Line) -> bool {
+    matches!(&*line.lowercase_word(0), "command" | "dgram-bind")
+        || line.lowercase_word(0) == "maxconn"
 }
 
 /// Returns the addresses of all `source` lines. In `lb`, all services share the source addresses.
@@ -137,7 +156,8 @@ fn read_global(section: &Section, logs: &mut Vec<Line>, source: &mut SourceConfi
                 source.max_connections = limit.min(Some(maximum));
             }
             ("log", _) => logs.push(line.clone()),
-            ("setenv" | "presetenv" | "ca-base" | "crt-base", _) => {}
+            ("setenv" | "presetenv" | "ca-base" | "crt-base" | "ssl-server-verify", _) => {}
+            ("stats", _) if line.lowercase_word(1) == "socket" => {}
             (_, Some(Effect::Converted)) => {
                 let reason = "not valid in `global`: move it to a `defaults` or `listen` section, \
                               and import again";

@@ -64,6 +64,8 @@ pub(super) struct BaseDirectories {
     authorities: PathBuf,
     /// `crt-base`, for other certificates.
     certificates: PathBuf,
+    /// `ssl-server-verify none`: by default, certificates are not verified.
+    trusts_all: bool,
 }
 
 impl BaseDirectories {
@@ -80,6 +82,8 @@ impl BaseDirectories {
         Self {
             authorities: base("ca-base"),
             certificates: base("crt-base"),
+            trusts_all: (lines.iter())
+                .any(|line| super::statistics::is(line, &["ssl-server-verify", "none"])),
         }
     }
 }
@@ -126,6 +130,10 @@ impl ServerOptions {
     pub(super) fn new(files: &BaseDirectories) -> Self {
         Self {
             files: files.clone(),
+            tls: Tls {
+                verify: !files.trusts_all,
+                ..Tls::default()
+            },
             ..Self::default()
         }
     }
@@ -335,7 +343,7 @@ impl Server {
             "it is not the address of a host"
         } else if options.disabled || options.weight == Some(0) {
             let note = "the server is not imported. Use `lb add` to add it";
-            notes.info(line.number, summary, note);
+            notes.warn_minor(line.number, summary, note);
             return None;
         } else if let Some(port) = Port::parse(&spec.port) {
             let host = match spec.address() {

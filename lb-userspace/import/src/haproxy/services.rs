@@ -362,36 +362,66 @@ impl Builder<'_> {
         }
         self.targets += pool.servers.len();
         Limit::Targets.check(self.targets > TARGETS_MAX, number)?;
-        let limits = [listener.max_connections, frontend.max_connections].into_iter();
-        let max_connections = limits.filter_map(|limit| self.own_limit(limit)).min();
-        let has_limit = max_connections.or(self.source.max_connections).is_some();
         let (spec, line) = (&listener.address, listener.line);
         let notes = &mut self.source.notes;
-        let Some(address) = spec.resolve_listener(
+        let addresses = spec.resolve_listener(
             line,
             listener.is_dual_stack,
             pool.is_ipv4(),
             self.options,
             notes,
-        )?
-        else {
-            return Ok(());
-        };
+        )?;
+        for (index, address) in addresses.into_iter().enumerate() {
+            let mut name = match has_single_port {
+                true => frontend.name.clone(),
+                false => format!("{}-{port}", frontend.name),
+            };
+            if index > 0 {
+                name = format!(
+                    "{name}-{}",
+                    address::family_name(address.is_ipv4()).to_lowercase()
+                );
+            }
+            let (name, listen) = (
+                self.service_names.reserve(&name),
+                SocketAddr::new(address, port),
+            );
+            let mut service = Service::new(&name, frontend.line, listen, &pool);
+            // With a single port, the servers' addresses already contain it.
+            let is_in_address = has_single_port && pool.servers[0].address.port == port;
+            service.server_port = (uses_listen_port && !is_in_address).then_some("same");
+            self.complete_service(service, (frontend, listener), sections, &pool);
+        }
+        Ok(())
+    }
+
+    /// Adds `service`, with the limits, rules and resets of its sections.
+    fn complete_service(
+        &mut self,
+        mut service: Service,
+        (frontend, listener): (&Proxy, &Listener<'_>),
+        sections: Backend,
+        pool: &Pool,
+    ) {
+        let (backend, address, line) = (
+            &self.proxies[sections.index],
+            service.listen.ip(),
+            listener.line,
+        );
+        let limits = [listener.max_connections, frontend.max_connections].into_iter();
+        let max_connections = limits.filter_map(|limit| self.own_limit(limit)).min();
+        let has_limit = max_connections.or(self.source.max_connections).is_some();
+        let names = [sections.index].into_iter().chain(sections.fallback);
+        let names = names
+            .map(|index| self.proxies[index].name.clone())
+            .collect();
+        self.source.running.backends.insert(service.listen, names);
+        let notes = &mut self.source.notes;
         if let Some(mode) = frontend.http_mode.as_ref().or(backend.http_mode.as_ref()) {
             let reason = "`lb` forwards connections, not requests: all requests of a connection go \
                           to one server, and without a server, clients get a RST instead of a page";
             mode.warn_minor(reason, notes);
         }
-        let name = match has_single_port {
-            true => frontend.name.clone(),
-            false => format!("{}-{port}", frontend.name),
-        };
-        let name = self.service_names.reserve(&name);
-        let listen = SocketAddr::new(address, port);
-        let mut service = Service::new(&name, frontend.line, listen, &pool);
-        // With a single port, the servers' addresses already contain it.
-        let is_in_address = has_single_port && pool.servers[0].address.port == port;
-        service.server_port = (uses_listen_port && !is_in_address).then_some("same");
         service.idle_timeout = Some(frontend.idle_timeout(backend, notes));
         service.max_connections = max_connections;
         // Drop SYNs at the limit. Clients then retransmit them until a connection is free, as they
@@ -401,12 +431,12 @@ impl Builder<'_> {
             let retries = backend.retries;
             service.retries = retries.filter(|retries| *retries < lb_config::Service::RETRIES);
             if let Some(line) = &backend.redispatch
-                && is_balanced_in_connect(address, &pool)
+                && is_balanced_in_connect(address, pool)
             {
                 line.warn_minor(NO_LOCAL_RETRIES, notes);
             }
         }
-        set_queue(backend, &pool, &mut service);
+        set_queue(backend, pool, &mut service);
         let is_ipv4 = address.is_ipv4();
         let rules = (frontend, backend);
         let access = access::read_access(self.stick_tables, rules, service.route, is_ipv4, notes);
@@ -419,12 +449,11 @@ impl Builder<'_> {
         {
             service.expect_proxy_headers(line, notes);
         }
-        self.set_balancing(backend, &pool, &mut service);
+        self.set_balancing(backend, pool, &mut service);
         let fallback = sections.fallback.filter(|_| pool.has_fallback);
         let sections = (backend, fallback.map(|index| &self.proxies[index]));
-        resets::set_resets(sections, &pool, &mut service, &mut self.source.notes);
+        resets::set_resets(sections, pool, &mut service, &mut self.source.notes);
         self.source.services.push(service);
-        Ok(())
     }
 
     /// Sets the algorithm.
@@ -539,7 +568,12 @@ fn report_bind_options(line: &Line, notes: &mut Notes) {
         }
         match DIRECTIVES.haproxy_bind.find(&[option]) {
             Some(row) if row.effect == Effect::ChangesBehavior => {
-                notes.warn(line.number, directive, &row.remark);
+                notes.add(
+                    line.number,
+                    directive,
+                    row.remark.clone(),
+                    row.severity(std::slice::from_ref(word)),
+                );
             }
             Some(row) => has_ignored_options |= row.effect == Effect::Ignored,
             None => {}

@@ -97,7 +97,10 @@ fn take_over(lines: &[&Line], statistics: &mut Statistics) {
     } = statistics;
     for line in lines.iter().filter(|line| is(line, &["bind"])) {
         match (parse_address(line.word(1)), *address) {
-            (Some(found), None) => *address = Some(found),
+            (Some(found), None) => {
+                *address = Some(found);
+                line.info("the web port listens here", notes);
+            }
             _ => line.warn_minor("the web port listens on one IP address and port", notes),
         }
     }
@@ -190,7 +193,7 @@ fn enables_metrics(line: &Line) -> bool {
 }
 
 /// Returns true if `line` starts with these words.
-fn is(line: &Line, words: &[&str]) -> bool {
+pub(super) fn is(line: &Line, words: &[&str]) -> bool {
     let mut words = words.iter().enumerate();
     words.all(|(index, word)| line.word(index).eq_ignore_ascii_case(word))
 }

@@ -28,7 +28,6 @@ mod unconfirmed;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -109,7 +108,10 @@ enum Command {
         ConnectionFilter,
         oneshot::Sender<io::Result<ConnectionList>>,
     ),
-    ResetClient(SocketAddr, oneshot::Sender<io::Result<Vec<Connection>>>),
+    Reset(
+        ConnectionFilter,
+        oneshot::Sender<io::Result<Vec<Connection>>>,
+    ),
     Redirect(NeighbourMove),
 }
 
@@ -175,14 +177,13 @@ impl FlowSweeper {
         answer.await.map_err(io::Error::other)?
     }
 
-    /// Resets the open connections from the address and port `client` at both ends, and returns
-    /// them. Port 0 selects all ports.
+    /// Resets the open connections that match `filter` at both ends, and returns them.
     ///
     /// # Errors
     /// A table cannot be read, or the thread has ended.
-    pub async fn reset_client(&self, client: SocketAddr) -> io::Result<Vec<Connection>> {
+    pub async fn reset_matching(&self, filter: ConnectionFilter) -> io::Result<Vec<Connection>> {
         let (reply, answer) = oneshot::channel();
-        self.worker.send(Command::ResetClient(client, reply));
+        self.worker.send(Command::Reset(filter, reply));
         answer.await.map_err(io::Error::other)?
     }
 }
@@ -204,8 +205,8 @@ impl SweepWorker {
                 Ok(Command::List(filter, reply)) => {
                     let _ = reply.send(list::list(&self.table, &filter));
                 }
-                Ok(Command::ResetClient(client, reply)) => {
-                    let _ = reply.send(self.reset_client(client));
+                Ok(Command::Reset(filter, reply)) => {
+                    let _ = reply.send(self.reset_matching(&filter));
                     // Sweep at once, because the sweep starts the reset of both ends.
                     next_sweep = Instant::now();
                 }
@@ -241,9 +242,8 @@ impl SweepWorker {
         }
     }
 
-    fn reset_client(&mut self, client: SocketAddr) -> io::Result<Vec<Connection>> {
-        let filter = ConnectionFilter::for_client(client);
-        let mut connections = list::list(&self.table, &filter)?.connections;
+    fn reset_matching(&mut self, filter: &ConnectionFilter) -> io::Result<Vec<Connection>> {
+        let mut connections = list::list(&self.table, filter)?.connections;
         connections.retain(|connection| connection.state.is_open());
         for connection in &connections {
             let (client, service) = (connection.client, connection.vip);

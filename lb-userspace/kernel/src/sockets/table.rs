@@ -133,9 +133,11 @@ impl SocketTable {
     ///
     /// # Errors
     /// A table cannot be read, or sock_diag fails.
-    pub fn reset_client(&self, client: SocketAddr) -> io::Result<Vec<flows::Connection>> {
+    pub fn reset_matching(
+        &self,
+        filter: &flows::ConnectionFilter,
+    ) -> io::Result<Vec<flows::Connection>> {
         let mut connections = self.connections_by_socket()?;
-        let filter = flows::ConnectionFilter::for_client(client);
         connections.retain(|_, open| filter.matches(open.service, open.target, open.client));
         let mut sockets = connections.keys().copied().collect();
         find_sockets(&mut sockets, |_, socket| socket.destroy().map(drop))?;

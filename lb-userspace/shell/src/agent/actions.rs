@@ -106,6 +106,8 @@ impl MainLoop {
         // This is needed even if `[web]` has not changed, because the certificate file or the token
         // file may have new content.
         self.web_server.configure(&config.web);
+        self.haproxy_socket
+            .configure(config.haproxy_socket.path.as_deref());
         self.renew_orders();
         reports::log_reload(reloaded, &self.history);
         last_valid::save(&self.files, &self.options, text);

@@ -92,6 +92,7 @@ mod tests {
 
     fn options(file: &Path) -> RunOptions {
         RunOptions {
+            trial: None,
             bpffs: "bpf".into(),
             run_dir: "run".into(),
             state_dir: "run".into(),

@@ -32,4 +32,5 @@ mod signals;
 mod start;
 mod supervisor;
 mod sweeps;
+pub mod trial;
 mod unanswered;

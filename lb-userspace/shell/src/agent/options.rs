@@ -12,6 +12,7 @@ use tracing::warn;
 
 use crate::agent::container::{self, Container};
 use crate::agent::haproxy_file;
+use crate::agent::trial::Trial;
 use crate::kubernetes::ApiAccess;
 
 /// Where the configuration comes from. `Debug` does not show a text, which may have a password.
@@ -95,6 +96,8 @@ pub struct RunOptions {
     pub prefers_xdp: bool,
     /// Replaces `on_stop` in the configuration file.
     pub on_stop: Option<OnStop>,
+    /// Set by `lb try`, whose agent must disturb nothing.
+    pub trial: Option<Arc<Trial>>,
     /// Resolves host names.
     pub resolver: SystemResolver,
     /// How to reach the API of Kubernetes.
@@ -161,6 +164,9 @@ impl RunOptions {
             config.interfaces.clone_from(&self.interfaces);
         }
         config.on_stop = self.on_stop.unwrap_or(config.on_stop);
+        if let Some(trial) = &self.trial {
+            trial.isolate(&mut config);
+        }
         ValidFile { config, text }
     }
 }

@@ -11,7 +11,7 @@ use lb_host::process::clock::current_time;
 use tokio::task::spawn_blocking;
 
 use crate::agent::config_reader::ReloadWaiter;
-use crate::agent::options::ValidFile;
+use crate::agent::options::{ConfigSource, ValidFile};
 use crate::agent::replies::Waiter;
 use crate::agent::run::{MainLoop, RunError};
 use crate::operator::admin::Query;
@@ -107,6 +107,18 @@ impl MainLoop {
                     drop(answer.send(reset.map(|connections| ResetResponse { connections })));
                 });
             }
+            Query::ResetServer(key, answer) => {
+                let (view, history) = (self.agent_view(), self.history.clone());
+                tokio::spawn(async move {
+                    let reset = view.reset_server(&key).await.map(|count| {
+                        let (count, (pool, server)) =
+                            (lb_api::count(count as u64, "connection"), key);
+                        let text = format!("an operator reset {count} of {pool}/{server}");
+                        history.add(AgentEvent::new(EventKind::Operator, text));
+                    });
+                    drop(answer.send(reset));
+                });
+            }
             Query::Sessions(query, reply) => self.list_open_work(&query, reply),
             Query::Rebalance(request, reply) => self.rebalance(request, reply),
             Query::Forget(request, reply) => {
@@ -153,6 +165,7 @@ impl MainLoop {
     pub(super) fn host_concerns(&self) -> Vec<Concern> {
         let mut concerns = self.paths.concerns();
         concerns.extend(self.web_server.concern());
+        concerns.extend(self.haproxy_socket.concern());
         concerns
     }
 
@@ -182,8 +195,22 @@ impl MainLoop {
     /// Returns a copy of the agent's state, which other threads can read.
     fn agent_view(&self) -> AgentView {
         let (standing, peers) = self.engine.peer_status(Instant::now()).unzip();
+        let ports = self
+            .engine
+            .config()
+            .suspicious_ports()
+            .map(|problem| Concern {
+                urgency: Urgency::Soon,
+                what: "A port seems to be wrong:".to_owned(),
+                mend: format!("{problem}."),
+            });
         AgentView {
             agent: self.engine.agent().clone(),
+            file: self.engine.file(),
+            config_file: match &self.options.source {
+                ConfigSource::File(path) => std::path::absolute(path).ok(),
+                _ => None,
+            },
             overrides: self.engine.overrides().clone(),
             history: self.history.clone(),
             vip_problems: self.paths.problems(self.engine.config()),
@@ -194,6 +221,7 @@ impl MainLoop {
                 .host_concerns()
                 .into_iter()
                 .chain(self.state_concerns())
+                .chain(ports)
                 .collect(),
             busy_sessions: self.sessions.busy(),
             loop_delay: self.loop_delay,

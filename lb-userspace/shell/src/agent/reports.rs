@@ -21,7 +21,9 @@ pub(super) fn log(report: Report, history: &History, files: &StateFiles) {
         Report::Event(event) => history.record(event),
         Report::ChangedServer(status) => {
             let text = format!("an operator changed {status}");
-            let OverrideStatus { pool, server, what } = status;
+            let OverrideStatus {
+                pool, server, what, ..
+            } = status;
             let what = what.as_deref().unwrap_or("no override");
             info!(%pool, %server, what, "an operator changed a server");
             add_server_event(pool, server, text);

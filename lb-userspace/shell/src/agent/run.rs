@@ -43,6 +43,7 @@ use crate::agent::{host_network, peers};
 use crate::kubernetes::PodWatches;
 use crate::operator::admin::{BindError, Query};
 use crate::operator::agent_view::AgentResources;
+use crate::operator::haproxy_socket::FurtherSocket;
 use crate::operator::history::History;
 use crate::operator::web::WebServer;
 use crate::peers::PeerRequest;
@@ -144,6 +145,7 @@ pub(super) struct MainLoop {
     pub(super) resolver: BackgroundResolver,
     pub(super) pod_watches: PodWatches,
     pub(super) web_server: WebServer,
+    pub(super) haproxy_socket: FurtherSocket,
     pub(super) resources: Arc<AgentResources>,
     /// Delay of the last tick.
     pub(super) loop_delay: Duration,

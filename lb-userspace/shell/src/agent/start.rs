@@ -30,7 +30,6 @@ use crate::operator::admin::{self, Query, Socket};
 use crate::operator::agent_view::AgentResources;
 use crate::operator::haproxy_socket;
 use crate::operator::history::History;
-use crate::operator::snapshot::SnapshotCache;
 use crate::operator::web::WebServer;
 
 /// Capacity of the event channel to the main loop. If it is full, the senders wait.
@@ -168,6 +167,7 @@ async fn activate(
         Probes::start(&config, &events).map_err(io_error("start the health checks"))?;
     probes.set_resolver(options.resolver.clone());
     let resources = AgentResources::new(Arc::clone(&paths.reader), paths.connection_log.status());
+    let haproxy_socket = haproxy_socket::FurtherSocket::new(queries.clone(), &options.run_dir);
     let web_server = WebServer::start(queries, history.clone());
     let web_server = web_server.map_err(io_error("start the web server"))?;
     let (version, description) = (env!("CARGO_PKG_VERSION"), paths.describe_start());
@@ -188,6 +188,7 @@ async fn activate(
         resolver: BackgroundResolver::new(options.resolver.clone(), &events),
         pod_watches,
         web_server,
+        haproxy_socket,
         resources: Arc::new(resources),
         loop_delay: Duration::ZERO,
         supervisor: Supervisor::find(Instant::now()),
@@ -205,6 +206,9 @@ async fn activate(
     }
     main_loop.paths.log_start();
     main_loop.web_server.configure(&config.web);
+    main_loop
+        .haproxy_socket
+        .configure(config.haproxy_socket.path.as_deref());
     tokio::spawn(files.keep_restoring(host_events));
     Ok(main_loop)
 }
@@ -225,7 +229,6 @@ impl Sockets {
 
     fn serve(self, queries: &mpsc::Sender<Query>) {
         tokio::spawn(admin::serve(self.admin, queries.clone()));
-        let snapshots = SnapshotCache::new(queries.clone());
-        tokio::spawn(haproxy_socket::serve(self.haproxy, snapshots));
+        tokio::spawn(haproxy_socket::serve(self.haproxy, queries.clone()));
     }
 }

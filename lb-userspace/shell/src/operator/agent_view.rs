@@ -17,7 +17,7 @@ use lb_common::tables::flow::Direction;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::{PacketAction, Reason};
-use lb_config::{Config, Overrides, PoolName, Server, Service};
+use lb_config::{Config, Overrides, PoolName, Server, ServerKey, Service};
 use lb_engine::Agent;
 use lb_engine::rebalance::Imbalances;
 use lb_engine::tables::installed::{KernelTables, TargetEntry};
@@ -80,6 +80,10 @@ impl AgentResources {
 pub struct AgentView {
     /// State of the engine.
     pub agent: Agent,
+    /// The configuration as the file has it.
+    pub file: Arc<Config>,
+    /// The path of this file, if it is an `lb.toml`.
+    pub config_file: Option<std::path::PathBuf>,
     /// Overrides of operators.
     pub overrides: Overrides,
     /// The history of events.
@@ -127,6 +131,8 @@ impl AgentView {
         for pool in &mut status.pools {
             pool.pods_problem = self.pod_problems.get(&pool.name).cloned();
         }
+        status.config_file = self.config_file.as_ref().map(|it| it.display().to_string());
+        status.has_haproxy_admin = self.file.haproxy_socket.admin;
         status.log_trouble = log::problem();
         status.connection_log = self.resources.connection_log.stats().unwrap_or_default();
         status.delay_ms = u64::try_from(self.loop_delay.as_millis()).unwrap_or(u64::MAX);
@@ -169,6 +175,15 @@ impl AgentView {
                 pool: pool.clone(),
                 server: server.clone(),
                 what: Some(server_override.to_string()),
+                configured_weight: self.file.pools.get(pool).and_then(|pool| {
+                    let hosts = pool.host_servers.iter().map(|it| &it.template);
+                    let found = pool
+                        .servers
+                        .iter()
+                        .chain(hosts)
+                        .find(|it| it.name == *server);
+                    found.map(|it| it.weight)
+                }),
             });
             let pools = status.pools.iter_mut().filter(|found| found.name == *pool);
             let servers = pools.flat_map(|found| &mut found.servers);
@@ -353,7 +368,10 @@ impl AgentView {
     /// The client has no open connection, or a table cannot be read.
     pub async fn reset_client(&self, client: SocketAddr) -> Result<Vec<FlowStatus>, QueryError> {
         let failed = |error| QueryError::Failed(format!("cannot reset the connection: {error}"));
-        let connections = Arc::clone(&self.resources.paths).reset_client(client).await;
+        let filter = ConnectionFilter::for_client(client);
+        let connections = Arc::clone(&self.resources.paths)
+            .reset_matching(filter)
+            .await;
         let connections = connections.map_err(failed)?;
         if connections.is_empty() {
             let ip = client.ip();
@@ -370,6 +388,26 @@ impl AgentView {
         Ok(connections
             .map(|connection| self.flow_status(connection))
             .collect())
+    }
+
+    /// Resets the open connections of a server at both ends, and returns their number.
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub async fn reset_server(&self, (pool, server): &ServerKey) -> Result<usize, QueryError> {
+        let services = &self.agent.config().services;
+        let targets = self.agent.all_target_names().filter(|&(_, service, name)| {
+            name == server && services.get(service).is_some_and(|it| it.pool == *pool)
+        });
+        let filter = ConnectionFilter {
+            targets: Some(targets.map(|(id, ..)| id).collect()),
+            ..ConnectionFilter::ALL
+        };
+        let reset = Arc::clone(&self.resources.paths)
+            .reset_matching(filter)
+            .await;
+        let failed = |error| QueryError::Failed(format!("cannot reset the connections: {error}"));
+        Ok(reset.map_err(failed)?.len())
     }
 
     fn flow_status(&self, connection: &Connection) -> FlowStatus {

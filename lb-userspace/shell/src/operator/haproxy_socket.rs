@@ -1,18 +1,20 @@
-//! A socket for monitoring tools that read the stats socket of HAProxy: `show stat`, `show info`
-//! and `show servers state`.
+//! A socket for the tools and scripts that use the stats socket of HAProxy.
 //!
 //! As with HAProxy, a client sends one line, which may have several commands, and the socket is
 //! closed after the answer. After the command `prompt`, the client can send more lines.
 
 use std::io;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
-use lb_api::answer_haproxy_command;
+use lb_api::{ChangeRequest, Concern, HaproxyAction, Urgency, interpret_haproxy_command, path};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::operator::admin::Socket;
+use crate::operator::admin::{BindError, Query, QueryError, Socket, ask};
 use crate::operator::connections::{ClientConnection, accept_clients};
 use crate::operator::snapshot::SnapshotCache;
 
@@ -28,24 +30,89 @@ const LINE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of bytes that a client can send.
 const REQUEST_MAX: u64 = 1 << 20;
 
+/// The socket at the path of `[haproxy_socket]`.
+#[derive(Debug)]
+pub struct FurtherSocket {
+    queries: mpsc::Sender<Query>,
+    /// The path of the socket in the run directory.
+    usual_path: PathBuf,
+    open: Option<(PathBuf, JoinHandle<()>)>,
+    concern: Option<Concern>,
+}
+
+impl FurtherSocket {
+    /// Opens nothing yet.
+    pub fn new(queries: mpsc::Sender<Query>, run_dir: &Path) -> Self {
+        Self {
+            queries,
+            usual_path: run_dir.join(SOCKET_NAME),
+            open: None,
+            concern: None,
+        }
+    }
+
+    /// Moves the socket to `path`. A failure is not retried, because HAProxy may still own the path.
+    pub fn configure(&mut self, path: Option<&Path>) {
+        self.concern = None;
+        if let Some((_, task)) = self.open.take_if(|open| Some(&*open.0) != path) {
+            task.abort();
+        }
+        let leads_here = |path: &Path| {
+            path == self.usual_path || path.read_link().is_ok_and(|it| it == self.usual_path)
+        };
+        let Some(path) = path.filter(|path| self.open.is_none() && !leads_here(path)) else {
+            return;
+        };
+        let (wanted, usual) = (path.display(), self.usual_path.display());
+        let mend = match Socket::bind(path) {
+            Ok(socket) => {
+                let task = tokio::spawn(serve(socket, self.queries.clone()));
+                self.open = Some((path.to_owned(), task));
+                return;
+            }
+            Err(BindError::InUse { .. }) => {
+                "Another program has it. Stop that, and run `lb reload`.".to_owned()
+            }
+            Err(_) => format!(
+                "lb may not create it. Write `L+ {wanted} - - - - {usual}` into \
+                 /etc/tmpfiles.d/lb-haproxy.conf, and run `systemd-tmpfiles --create && lb reload`."
+            ),
+        };
+        self.concern = Some(Concern {
+            urgency: Urgency::Soon,
+            what: format!("Scripts do not reach lb at {wanted}."),
+            mend,
+        });
+    }
+
+    /// Returns a message if the socket could not be opened.
+    pub fn concern(&self) -> Option<Concern> {
+        self.concern.clone()
+    }
+}
+
 /// Answers clients until the future is dropped, which deletes the socket.
-pub async fn serve(socket: Socket, snapshots: SnapshotCache) {
+pub async fn serve(socket: Socket, queries: mpsc::Sender<Query>) {
     let (listener, _socket_file) = socket.into_parts();
+    let snapshots = SnapshotCache::new(queries.clone());
     accept_clients(listener, CLIENTS_MAX, |stream, connection| {
-        let snapshots = snapshots.clone();
+        let agent = (snapshots.clone(), queries.clone());
         async move {
-            let result = answer(stream, &connection, &snapshots).await;
+            let result = answer(stream, &connection, &agent).await;
             result.map_err(|error| error.to_string())
         }
     })
     .await;
 }
 
+/// The ways to the main loop.
+type Agent = (SnapshotCache, mpsc::Sender<Query>);
+
 /// Answers the lines of one client.
 async fn answer(
     mut stream: UnixStream,
     connection: &ClientConnection,
-    snapshots: &SnapshotCache,
+    agent: &Agent,
 ) -> io::Result<()> {
     let (reader, mut writer) = stream.split();
     let mut lines = BufReader::new(reader.take(REQUEST_MAX)).lines();
@@ -58,7 +125,8 @@ async fn answer(
                 "prompt" => is_interactive = !is_interactive,
                 "quit" => return Ok(()),
                 command => {
-                    let response = respond(command, snapshots).await;
+                    let response = respond(command, agent).await;
+                    let response = response.unwrap_or_else(|error| format!("{error}\n"));
                     writer.write_all(response.as_bytes()).await?;
                     writer.write_all(b"\n").await?;
                 }
@@ -73,19 +141,34 @@ async fn answer(
 }
 
 /// Returns the response to one command.
-async fn respond(command: &str, snapshots: &SnapshotCache) -> String {
-    match snapshots.latest().await {
-        Ok(snapshot) => answer_haproxy_command(command, &snapshot.status, &snapshot.stats),
-        Err(error) => format!("{error}\n"),
+async fn respond(command: &str, (snapshots, queries): &Agent) -> Result<String, QueryError> {
+    let snapshot = snapshots.latest().await?;
+    let time_limit = path::response_timeout(path::OVERRIDES);
+    match interpret_haproxy_command(command, &snapshot.status, &snapshot.stats) {
+        HaproxyAction::Answer(text) => return Ok(text),
+        HaproxyAction::Change(change) => {
+            // Like that of HAProxy, the socket belongs to one balancer.
+            let request = ChangeRequest {
+                change,
+                local: true,
+            };
+            ask(queries, time_limit, |reply| Query::Change(request, reply)).await?;
+        }
+        HaproxyAction::Reset(server) => {
+            ask(queries, time_limit, |reply| {
+                Query::ResetServer(server, reply)
+            })
+            .await?;
+        }
     }
+    // Scripts read the state again at once.
+    snapshots.newer_than(Instant::now()).await?;
+    Ok(String::new())
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::mpsc;
-
     use super::*;
-    use crate::operator::admin::Query;
     use crate::operator::snapshot::tests::snapshot;
 
     /// Sends `request` to a socket with fixed data, and returns the response.
@@ -106,7 +189,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(SOCKET_NAME);
         let socket = Socket::bind(&path).unwrap();
-        let server = tokio::spawn(serve(socket, SnapshotCache::new(queries)));
+        let server = tokio::spawn(serve(socket, queries));
         let mut idle = Vec::new();
         for _ in 0..idle_clients {
             idle.push(UnixStream::connect(&path).await.unwrap());

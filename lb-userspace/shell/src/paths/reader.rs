@@ -1,7 +1,6 @@
 //! Reads the counters and connections of both data paths, from any thread.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -274,18 +273,21 @@ impl PathReader {
         spawn_blocking(add_sockets).await?
     }
 
-    /// Resets the open connections of a client at both ends, and returns them.
+    /// Resets the open connections that match `filter` at both ends, and returns them.
     ///
     /// # Errors
     /// A table cannot be read.
-    pub async fn reset_client(self: Arc<Self>, client: SocketAddr) -> io::Result<Vec<Connection>> {
+    pub async fn reset_matching(
+        self: Arc<Self>,
+        filter: ConnectionFilter,
+    ) -> io::Result<Vec<Connection>> {
         let mut connections = match &self.kernel {
-            Some(kernel) => kernel.flow_sweeper.reset_client(client).await?,
+            Some(kernel) => kernel.flow_sweeper.reset_matching(filter.clone()).await?,
             None => Vec::new(),
         };
         let add_sockets = move || {
-            connections.extend(self.in_kernel(|kernel| kernel.sockets.reset_client(client))?);
-            connections.extend(self.proxy.reset_client(client));
+            connections.extend(self.in_kernel(|kernel| kernel.sockets.reset_matching(&filter))?);
+            connections.extend(self.proxy.reset_matching(&filter));
             Ok(connections)
         };
         spawn_blocking(add_sockets).await?

@@ -437,14 +437,10 @@ impl ProxyReader {
             .collect()
     }
 
-    /// Resets the open connections of a client, and returns them.
-    pub fn reset_client(&self, client: SocketAddr) -> Vec<Connection> {
-        let (filter, registries) = (
-            ConnectionFilter::for_client(client),
-            self.0.registries.iter(),
-        );
-        registries
-            .flat_map(|registry| registry.reset_matching(&filter))
+    /// Resets the open connections that match `filter`, and returns them.
+    pub fn reset_matching(&self, filter: &ConnectionFilter) -> Vec<Connection> {
+        (self.0.registries.iter())
+            .flat_map(|registry| registry.reset_matching(filter))
             .collect()
     }
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use hyper::HeaderMap;
-use hyper::header::SERVER;
+use hyper::header::{DATE, SERVER};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -25,15 +25,17 @@ const EVENT_DRIVEN: [&str; 4] = ["caddy", "cowboy", "envoy", "nginx"];
 
 /// Returns true if an idle connection costs the server with these `headers` no thread. Python's
 /// `http.server`, for example, would answer no other client meanwhile. Such servers name themselves
-/// by default; those that are written in Go or Rust, and HAProxy, do not.
+/// by default. The HTTP libraries of Go, Rust and Node.js only send `Date`, and a script sends neither.
 pub(super) fn is_event_driven(headers: &HeaderMap) -> bool {
-    headers.get(SERVER).is_none_or(|name| {
-        let start = |known: &str| name.as_bytes().get(..known.len());
-        let is_known = |known: &&str| {
-            start(known).is_some_and(|start| start.eq_ignore_ascii_case(known.as_bytes()))
-        };
-        EVENT_DRIVEN.iter().any(is_known)
-    })
+    headers
+        .get(SERVER)
+        .map_or(headers.contains_key(DATE), |name| {
+            let start = |known: &str| name.as_bytes().get(..known.len());
+            let is_known = |known: &&str| {
+                start(known).is_some_and(|start| start.eq_ignore_ascii_case(known.as_bytes()))
+            };
+            EVENT_DRIVEN.iter().any(is_known)
+        })
 }
 
 /// How long a connection has been used.

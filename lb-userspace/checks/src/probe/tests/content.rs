@@ -106,7 +106,7 @@ async fn only_the_start_of_a_long_body_is_checked() {
         &report,
         Outcome::UnexpectedContent,
         "L7RSP",
-        "in its first 65536 bytes",
+        "only its first 4194304 bytes are read",
     );
     let json = page(None, Some(equals("/early", "1")));
     let report = check(&pool(address, json, None)).await;
@@ -114,7 +114,7 @@ async fn only_the_start_of_a_long_body_is_checked() {
         &report,
         Outcome::UnexpectedContent,
         "L7RSP",
-        "not JSON in its first 65536 bytes",
+        "bytes are read), but the body is not JSON",
     );
 }
 

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::*;
 use crate::probe::connect::set_option;
 
-const PLAIN: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+const PLAIN: &str =
+    "HTTP/1.1 200 OK\r\nDate: Wed, 30 Dec 2026 12:00:00 GMT\r\nContent-Length: 2\r\n\r\n{}";
 
 fn keeping_check(address: SocketAddr) -> Check {
     let mut pool = pool(address, CheckKind::http_get(Some("/".into())), None);
@@ -55,7 +56,8 @@ async fn a_connection_serves_five_checks_and_none_after_a_failure() {
 
 #[tokio::test]
 async fn a_server_that_may_need_a_thread_for_a_connection_keeps_none() {
-    let answers: [fn(usize) -> &'static str; 2] = [
+    let answers: [fn(usize) -> &'static str; 3] = [
+        |_| "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",
         |_| "HTTP/1.1 200 OK\r\nServer: BaseHTTP/0.6 Python/3.11\r\nContent-Length: 0\r\n\r\n",
         |_| "HTTP/1.0 200 OK\r\nConnection: keep-alive\r\nContent-Length: 0\r\n\r\n",
     ];

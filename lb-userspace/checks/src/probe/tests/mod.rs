@@ -14,6 +14,7 @@ mod send_proxy;
 mod systems;
 mod timing;
 mod tls;
+mod tokens;
 
 use std::future::Future;
 use std::net::SocketAddr;

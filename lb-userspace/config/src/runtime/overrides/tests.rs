@@ -166,7 +166,6 @@ fn invalid_overrides_are_rejected() {
     };
     let table = [
         (weight("n9", 1), "pool kv has no server n9; known: n1, n2"),
-        (weight("n1", 0), "weight: 0 is out of range; write 1 to 256"),
         (weight("n1", 257), "weight: 257 is out of range"),
         (add("n1", "10.0.0.13:80"), "already has a server n1"),
         (

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use lb_api::{Concern, Urgency};
-use lb_config::Firewall;
+use lb_config::{Config, Firewall, Mode};
 
 use super::Settings;
 use crate::network::nics::Nics;
@@ -33,6 +33,27 @@ pub(super) fn check(nics: &Nics, settings: &Settings) -> Option<Concern> {
         urgency: Urgency::Soon,
         what: format!("Another program listens on {listen}, but its clients go to lb."),
         mend: format!("`ss -ltnp sport = {port}` names it. Stop it, or choose another port."),
+    })
+}
+
+/// Returns a message if another program has the port of a service that needs a listener. The running
+/// agent has the listeners at `own`.
+pub(super) fn predict_conflict(config: &Config, own: &[SocketAddr]) -> Option<Concern> {
+    let sockets = DiagSocket::open().ok()?.listeners(IPPROTO_TCP).ok()?;
+    let services = config.services.values();
+    let services = services
+        .filter(|it| it.mode == Mode::Proxy || config.obeys_firewall() && it.mode == Mode::Nat);
+    let listen = services.map(|service| service.listen).find(|listen| {
+        let mut others = sockets.iter().filter(|other| other.port() == listen.port());
+        own.iter().all(|own| own.port() != listen.port())
+            && others
+                .any(|other| receives(other.ip(), listen.ip()) || receives(listen.ip(), other.ip()))
+    })?;
+    let port = listen.port();
+    Some(Concern {
+        urgency: Urgency::Soon,
+        what: format!("lb cannot start while another program listens on {listen}."),
+        mend: format!("`ss -ltnp sport = {port}` names it. Stop it first, or choose another port."),
     })
 }
 

@@ -47,6 +47,8 @@ pub enum Query {
     Resume(lb_api::ResumeRequest, Reply<lb_api::PauseResponse>),
     /// Resets the connections of a client.
     Reset(lb_api::ResetRequest, Reply<lb_api::ResetResponse>),
+    /// Resets the connections of a server.
+    ResetServer(lb_config::ServerKey, Reply<()>),
     /// Evens out the connections of a service.
     Rebalance(lb_api::RebalanceRequest, Reply<lb_api::RebalanceResponse>),
     /// Accepts a server as the leader of a rebuilt cluster.

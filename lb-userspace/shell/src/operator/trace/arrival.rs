@@ -69,6 +69,25 @@ pub(super) fn apply_arrival(trace: &mut Trace, route: ClientRoute, host: &Host<'
     trace.shares.clear();
 }
 
+/// Changes the result of a `trace` for a client on another host, and a service on loopback.
+pub(super) fn apply_loopback(trace: &mut Trace) {
+    trace.steps.retain(|step| step.step == "service");
+    trace.steps.push(TraceStep {
+        step: "fix".to_owned(),
+        found: format!(
+            "write listen = \"*:{}\", or an address of this host",
+            trace.listen.port()
+        ),
+    });
+    trace.outcome = TraceOutcome::Passed;
+    trace.conclusion = format!(
+        "not reached: only programs on this host can connect to {}",
+        trace.listen
+    );
+    (trace.reason, trace.server, trace.attempts) = (None, None, 0);
+    trace.shares.clear();
+}
+
 impl Host<'_> {
     fn has_hook(&self, nic: u32) -> bool {
         self.nics.coverage(nic, self.interfaces) != Coverage::None

@@ -72,8 +72,26 @@ impl Tracer {
     /// # Errors
     /// The service does not exist, or the client and the service have different address families.
     pub(crate) fn answer(&self, query: &TraceQuery, view: &AgentView) -> Result<Trace, QueryError> {
-        let (client, status) = (query.client, view.status());
+        let status = view.status();
         let listen = find_listener(query, &status)?;
+        let mut trace = self.trace(query.client, listen, &status, view)?;
+        let client = query.client.address;
+        // The processes of a cgroup may have addresses of their own, as containers do.
+        let has_cgroup = view.agent.config().cgroup.cgroup().is_some();
+        let is_local = client.is_loopback() || has_cgroup || self.nics.borrow().has_address(client);
+        if listen.ip().is_loopback() && !is_local {
+            arrival::apply_loopback(&mut trace);
+        }
+        Ok(trace)
+    }
+
+    fn trace(
+        &self,
+        client: TraceClient,
+        listen: SocketAddr,
+        status: &Status,
+        view: &AgentView,
+    ) -> Result<Trace, QueryError> {
         let policy = self.proxy.policy();
         let Some(programs) = self
             .programs
@@ -88,7 +106,7 @@ impl Tracer {
                 client,
                 listen,
                 &answer_for(answer),
-                &status,
+                status,
             ));
         };
         let has_loopback = status.interface.split(", ").any(|name| name == "lo");
@@ -99,7 +117,7 @@ impl Tracer {
             let timeouts = kernel_timeouts(&view.agent.config().timeouts);
             answer_for(programs.lock().run(client, listen, timeouts))
         };
-        let mut trace = explain::build_trace(client, listen, &kernel_answer, &status);
+        let mut trace = explain::build_trace(client, listen, &kernel_answer, status);
         explain::apply_full_table(&mut trace, &view.table());
         let config = view.agent.config();
         if config.obeys_firewall() && !nics.has_address(client.address) {

@@ -25,6 +25,10 @@ const USER_TIMEOUT_MS: u32 = 20_000;
 /// Number of connections that can wait to be accepted.
 const LISTEN_BACKLOG: u32 = 4096;
 
+/// The error if another program has the port.
+pub(super) const IN_USE: &str =
+    "the port is in use; set another one in [web], or listen = \"none\"";
+
 /// The open port.
 pub(super) struct WebListener {
     listener: TcpListener,
@@ -58,9 +62,7 @@ impl WebListener {
             None => None,
         };
         let listener = listen(address).map_err(|error| match error.kind() {
-            io::ErrorKind::AddrInUse => {
-                "the port is in use; set another one in [web], or listen = \"none\"".to_owned()
-            }
+            io::ErrorKind::AddrInUse => IN_USE.to_owned(),
             io::ErrorKind::AddrNotAvailable => {
                 "this host does not have this address; set another one in [web]".to_owned()
             }

@@ -103,7 +103,10 @@ impl WebServer {
         self.error.borrow().as_ref().map(|error| Concern {
             urgency: Urgency::Soon,
             what: format!("The port for metrics and the web page is not open: {error}."),
-            mend: "lb tries again every second.".to_owned(),
+            mend: match is_final(&self.settings.borrow(), error) {
+                true => "`lb reload` tries again.".to_owned(),
+                false => "lb tries again every second.".to_owned(),
+            },
         })
     }
 
@@ -154,8 +157,14 @@ async fn serve(
     }
 }
 
-/// Opens the port and serves clients. If the port is in use, retries until it is free: the agent
-/// has to keep working without the web server.
+/// Returns true if another program has the default port. That is often HAProxy, which could not start
+/// again if `lb` took the port during its restart.
+fn is_final(web: &Web, error: &str) -> bool {
+    web.listen == Some(Web::LISTEN) && error == listener::IN_USE
+}
+
+/// Opens the port and serves clients. Retries after an error: the agent has to keep working without
+/// the web server.
 async fn open_and_serve(web: &Web, state: &AppState, last_error: &watch::Sender<Option<String>>) {
     let Some(address) = web.listen else {
         return pending().await;
@@ -166,6 +175,9 @@ async fn open_and_serve(web: &Web, state: &AppState, last_error: &watch::Sender<
             Err(error) => {
                 if last_error.send_replace(Some(error.clone())).as_ref() != Some(&error) {
                     warn!(%address, "cannot open the port for metrics and the web page: {error}");
+                }
+                if is_final(web, &error) {
+                    return pending().await;
                 }
                 sleep(RETRY_INTERVAL).await;
             }

@@ -1,0 +1,103 @@
+//! What an imported pool gives up against `lb init`, because the other program could not do it.
+
+use lb_config::{ConnectionAction, QueueWhen, Route};
+
+use super::model::{Check, Pool, Service, SourceConfig};
+use super::systems;
+
+/// Returns a sentence about what the pool with these services gives up, if its system is known.
+pub(super) fn describe(
+    pool: &Pool,
+    services: &[&Service],
+    source: &SourceConfig,
+) -> Option<String> {
+    let system = systems::get(pool.check.system()?);
+    let any = |test: fn(&Service) -> bool| services.iter().any(|service| test(service));
+    let interval = system
+        .pool_default(&["check", "interval"])
+        .and_then(|it| humantime::parse_duration(it.as_str()?).ok());
+    let own_interval = pool.check.interval.unwrap_or(lb_config::Check::INTERVAL);
+    let losses = [
+        (
+            any(|it| it.queue_timeout.is_none() || it.queue_when == Some(QueueWhen::Full)),
+            "during a failover, new connections are refused instead of waiting".to_owned(),
+        ),
+        (
+            interval.is_some_and(|interval| interval < own_interval),
+            format!(
+                "a new leader is found later, with a check every {}",
+                humantime::format_duration(own_interval)
+            ),
+        ),
+        (
+            any(|it| it.route == Route::Leader && it.on_change == Some(ConnectionAction::Keep)),
+            "clients stay connected to a former leader".to_owned(),
+        ),
+        (
+            system.pool.contains_key("discover") && can_discover(pool, source),
+            "new members are not found".to_owned(),
+        ),
+    ];
+    let losses: Vec<String> = losses
+        .into_iter()
+        .filter(|loss| loss.0)
+        .map(|loss| loss.1)
+        .collect();
+    (!losses.is_empty()).then(|| {
+        format!(
+            "Given up, to behave like the original: {}. `lb import --improve` changes that.",
+            losses.join("; ")
+        )
+    })
+}
+
+/// Returns true if the cluster's member list may add servers. It has the database's own ports, not
+/// those of a connection pooler, and names that the scripts for HAProxy's socket do not know.
+pub(super) fn can_discover(pool: &Pool, source: &SourceConfig) -> bool {
+    let port = pool
+        .check
+        .system()
+        .and_then(|name| systems::get(name).port());
+    !source.socket.admin
+        && pool
+            .servers
+            .iter()
+            .all(|server| Some(server.address.port) == port)
+}
+
+/// Removes the settings that would override the timing, the queue and the resets of a known system.
+pub(super) fn improve(source: &mut SourceConfig) {
+    for pool in source
+        .pools
+        .iter_mut()
+        .filter(|pool| pool.check.system().is_some())
+    {
+        pool.check = Check {
+            interval: None,
+            fast_interval: None,
+            down_interval: None,
+            timeout: None,
+            connect_timeout: None,
+            rise: None,
+            fall: None,
+            service_port: None,
+            ..std::mem::take(&mut pool.check)
+        };
+        for server in &mut pool.servers {
+            server.check = Default::default();
+        }
+    }
+    let pools = source
+        .pools
+        .iter()
+        .filter(|pool| pool.check.system().is_some());
+    let pools: std::collections::BTreeSet<&String> = pools.map(|pool| &pool.name).collect();
+    for service in source
+        .services
+        .iter_mut()
+        .filter(|it| pools.contains(&it.pool))
+    {
+        (service.queue_timeout, service.queue_when) = (None, None);
+        (service.on_change, service.on_down) = (None, None);
+    }
+}

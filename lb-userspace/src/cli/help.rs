@@ -1,0 +1,82 @@
+//! The list of commands in `lb --help`, and the answers to commands that other programs have.
+
+use clap::Command;
+
+/// The commands by their purpose, the most used first.
+const GROUPS: [(&str, &[&str]); 5] = [
+    (
+        "See what happens",
+        &[
+            "status", "explain", "top", "events", "stats", "flows", "trace", "ready",
+        ],
+    ),
+    (
+        "Planned work",
+        &[
+            "drain",
+            "clear",
+            "pause",
+            "resume",
+            "set",
+            "rebalance",
+            "add",
+            "remove",
+            "handover",
+        ],
+    ),
+    (
+        "Set up",
+        &["try", "init", "import", "check", "run", "reload"],
+    ),
+    (
+        "Repair",
+        &["accept", "reset", "state", "forget", "detach", "report"],
+    ),
+    ("Other", &["version", "pages"]),
+];
+
+/// Returns `lb` with its commands in groups, which clap cannot do itself.
+pub(super) fn with_groups(lb: Command) -> Command {
+    let styles = lb.get_styles();
+    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    for (title, names) in GROUPS {
+        template += &format!("\n{header}{title}:{header:#}\n");
+        for name in names {
+            let about = lb.find_subcommand(name).and_then(Command::get_about);
+            let about = about.map(ToString::to_string).unwrap_or_default();
+            template += &format!("  {literal}{name:<9}{literal:#}  {about}\n");
+        }
+    }
+    template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    lb.help_template(template)
+}
+
+/// Returns what to run instead of a command that `lb` does not have. The most similar name would often
+/// do the opposite.
+pub(super) fn replacement(command: &str) -> Option<&'static str> {
+    Some(match command {
+        "undrain" | "enable" | "up" => "`lb clear POOL/SERVER` puts a server back into use",
+        "disable" | "maint" | "down" => "`lb drain POOL/SERVER` takes a server out of use",
+        "unpause" => "`lb resume SERVICE` ends a pause",
+        "start" | "stop" | "restart" => {
+            "`systemctl` starts, stops and restarts lb; `lb reload` applies a changed file"
+        }
+        "failover" | "switchover" | "promote" => {
+            "lb promotes no server; `lb pause SERVICE --drain -- COMMAND` holds the clients while the cluster's tool does"
+        }
+        "log" | "logs" => "`lb events` shows the changes, and `journalctl -u lb` the log",
+        "list" | "ls" | "show" => "`lb status` shows services and servers",
+        _ => return None,
+    })
+}
+
+#[test]
+fn each_command_is_in_one_group() {
+    let lb = <super::Arguments as clap::CommandFactory>::command();
+    let mut all: Vec<&str> = lb.get_subcommands().map(Command::get_name).collect();
+    let mut grouped = GROUPS.map(|(_, names)| names).concat();
+    all.sort_unstable();
+    grouped.sort_unstable();
+    assert_eq!(all, grouped);
+}

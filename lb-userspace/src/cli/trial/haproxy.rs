@@ -1,0 +1,192 @@
+//! Reads which servers a running HAProxy uses. It only gets `show stat`, or a request for its page.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use hyper::{Request, StatusCode, header};
+use lb_api::{ServerStatus, Status};
+use lb_import::{RunningHaproxy, StatisticsSource};
+use lb_shell::agent::trial::Trial;
+use serde::Deserialize;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::runtime::Runtime;
+use tokio::time::timeout;
+
+use super::comparison::{Choices, Servers};
+use crate::cli::client;
+
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// HAProxy may log each request for its page. So the page is only read this often while nothing happens.
+const CALM_INTERVAL: Duration = Duration::from_secs(1);
+const ANSWER_MAX: u64 = 64 << 20;
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// A line of the statistics.
+#[derive(Debug, Deserialize)]
+struct Row {
+    #[serde(rename = "# pxname")]
+    backend: String,
+    #[serde(rename = "svname")]
+    server: String,
+    status: String,
+    weight: Option<u32>,
+    #[serde(rename = "bck")]
+    backup: Option<u32>,
+    /// Empty on a page without `stats show-legends`.
+    #[serde(default, rename = "addr")]
+    address: String,
+}
+
+impl Row {
+    /// `UP 1/3` is going down, but is still used.
+    fn is_usable(&self) -> bool {
+        !matches!(&*self.server, "FRONTEND" | "BACKEND")
+            && (self.status.starts_with("UP") || self.status == "no check")
+            && self.weight != Some(0)
+    }
+
+    /// Returns `lb`'s name for the server, which differs for a `server-template` or a discovered member.
+    fn name_among(&self, servers: &[ServerStatus]) -> String {
+        let by_name = servers.iter().find(|it| it.name.as_str() == self.server);
+        let address: Option<SocketAddr> = self.address.parse().ok();
+        let found = by_name.or_else(|| servers.iter().find(|it| Some(it.address) == address));
+        found.map_or_else(|| self.server.clone(), |it| it.name.to_string())
+    }
+}
+
+pub(super) struct Haproxy<'a> {
+    source: StatisticsSource,
+    backends: BTreeMap<SocketAddr, Vec<String>>,
+    trial: &'a Trial,
+    runtime: &'a Runtime,
+    last: Option<(Instant, Choices)>,
+}
+
+impl<'a> Haproxy<'a> {
+    /// Selects the first source that answers.
+    ///
+    /// # Errors
+    /// Why each one has failed, and the fix.
+    pub(super) fn find(
+        file: RunningHaproxy,
+        trial: &'a Trial,
+        runtime: &'a Runtime,
+    ) -> Result<Self, String> {
+        let mut problems = Vec::new();
+        for source in file.sources {
+            match runtime.block_on(read(&source)) {
+                Ok(_) => {
+                    return Ok(Self {
+                        source,
+                        backends: file.backends,
+                        trial,
+                        runtime,
+                        last: None,
+                    });
+                }
+                Err(error) => problems.push(format!("{source:?}: {error}")),
+            }
+        }
+        Err(match problems.is_empty() {
+            true => "the file has no `stats socket`, and no `stats uri` without TLS".to_owned(),
+            false => format!(
+                "cannot read {}; HAProxy must run on this host, and its socket may need sudo",
+                problems.join(", or ")
+            ),
+        })
+    }
+
+    /// Returns the servers of each service, or `None` if HAProxy does not answer.
+    pub(super) fn choices(&mut self, status: &Status) -> Option<Choices> {
+        if let (StatisticsSource::Page { .. }, Some((time, choices))) = (&self.source, &self.last) {
+            let is_calm = status.services.iter().all(|service| {
+                let own = service
+                    .targets
+                    .iter()
+                    .map(|it| it.server.to_string())
+                    .collect::<Servers>();
+                !own.is_empty() && choices.get(&service.name) == Some(&own)
+            });
+            if is_calm && time.elapsed() < CALM_INTERVAL {
+                return Some(choices.clone());
+            }
+        }
+        self.last = None;
+        let mut usable: BTreeMap<String, Vec<Row>> = BTreeMap::new();
+        for row in self.runtime.block_on(read(&self.source)).ok()? {
+            usable
+                .entry(row.backend.clone())
+                .or_default()
+                .extend(row.is_usable().then_some(row));
+        }
+        let choices = status.services.iter().filter_map(|service| {
+            let names = self
+                .backends
+                .get(&self.trial.configured_listener(&service.name)?)?;
+            // If the process runs with another file, it may lack a backend.
+            let backends: Option<Vec<_>> = names.iter().map(|name| usable.get(name)).collect();
+            let rows = backends?
+                .into_iter()
+                .find(|rows| !rows.is_empty())
+                .map_or(&[][..], Vec::as_slice);
+            let has_active = rows.iter().any(|row| row.backup != Some(1));
+            let rows = rows
+                .iter()
+                .filter(|row| !has_active || row.backup != Some(1));
+            let servers = &status.pool(&service.pool)?.servers;
+            Some((
+                service.name.clone(),
+                rows.map(|row| row.name_among(servers)).collect(),
+            ))
+        });
+        let choices: Choices = choices.collect();
+        self.last = Some((Instant::now(), choices.clone()));
+        Some(choices)
+    }
+}
+
+async fn read(source: &StatisticsSource) -> Result<Vec<Row>, Failure> {
+    let answer = async {
+        match source {
+            StatisticsSource::Socket(path) => show_stat(UnixStream::connect(path).await?).await,
+            StatisticsSource::Port(address) => show_stat(TcpStream::connect(address).await?).await,
+            StatisticsSource::Page {
+                address,
+                uri,
+                login,
+            } => {
+                let mut request = Request::get(format!("{uri};csv;norefresh"));
+                if let Some(login) = login {
+                    request = request.header(
+                        header::AUTHORIZATION,
+                        format!("Basic {}", BASE64_STANDARD.encode(login)),
+                    );
+                }
+                match client::exchange(TcpStream::connect(address).await?, request, Vec::new())
+                    .await?
+                {
+                    (StatusCode::OK, body) => Ok(body),
+                    (status, _) => Err(status.to_string().into()),
+                }
+            }
+        }
+    };
+    let answer = timeout(TIMEOUT, answer).await.map_err(|_| "no answer")??;
+    let rows: Result<Vec<Row>, _> = csv::Reader::from_reader(&*answer).deserialize().collect();
+    Ok(rows
+        .ok()
+        .filter(|rows| !rows.is_empty())
+        .ok_or("the answer has no statistics")?)
+}
+
+async fn show_stat(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> Result<Vec<u8>, Failure> {
+    stream.write_all(b"show stat\n").await?;
+    let mut answer = Vec::new();
+    stream.take(ANSWER_MAX).read_to_end(&mut answer).await?;
+    Ok(answer)
+}
