@@ -1,15 +1,14 @@
 //! Clients that give up before a server has accepted their connection. Such a client may repeat its
 //! request, so the first request must not reach a server.
 
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use lb_api::{Stats, Status};
+use lb_api::Stats;
 
 use crate::agent::Agent;
-use crate::expected_failure::expect_failure;
 use crate::selection::QUEUED;
 use crate::server::{LEADER, REPLICA, Server};
 use crate::{connect, exchange, expect_end, expect_text, reset, transfer, wait_for};
@@ -121,16 +120,26 @@ fn a_client_that_gives_up_a_very_long_request_reaches_no_server() {
     assert_eq!(error.kind(), ErrorKind::WouldBlock);
     drop(client);
     server.set_role(LEADER);
-    agent.wait_for_queue(|queue| queue.admitted + queue.abandoned == 1);
-    let fault = "the proxy forwards an abandoned request that is longer than its buffers";
-    expect_failure(fault, || {
-        let status: Status = agent.query("status");
-        match status.services[0].queue.unwrap().abandoned {
-            0 => {
-                expect_text(&server.accept(), "x");
-                Err("the request arrives")
-            }
-            _ => Ok(()),
-        }
-    });
+    // Only reading on reveals the FIN, and that begins when a server has accepted.
+    let mut request = Vec::new();
+    let _ = server.accept().read_to_end(&mut request);
+    assert_eq!(request.len(), 0);
+    agent.wait_for_status("the end of the connection", |status| status.proxied == 0);
+}
+
+#[test]
+fn a_very_long_request_of_a_waiting_client_arrives_whole() {
+    const LENGTH: u64 = 20 << 20;
+    let server = Server::new(REPLICA);
+    let agent = Agent::start(&[&server], QUEUED);
+    let mut client = connect(agent.address());
+    agent.wait_for_queue(|queue| queue.waiting == 1);
+    let writer = thread::spawn(move || io::copy(&mut io::repeat(b'x').take(LENGTH), &mut client));
+    thread::sleep(CLIENT_TIMEOUT);
+    server.set_role(LEADER);
+    assert_eq!(
+        io::copy(&mut server.accept(), &mut io::sink()).unwrap(),
+        LENGTH
+    );
+    writer.join().unwrap().unwrap();
 }

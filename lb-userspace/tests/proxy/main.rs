@@ -5,8 +5,6 @@ mod agent;
 mod bytes;
 mod changed_files;
 mod container;
-#[path = "../../../tests/lab/src/expected_failure.rs"]
-mod expected_failure;
 mod giving_up;
 mod hanging;
 mod init;

@@ -309,7 +309,7 @@ impl DataPaths {
 
     /// Replaces the orders to close connections.
     pub(super) fn set_quiet_orders(&self, orders: QuietOrders) {
-        self.proxy.set_quiet_orders(orders.clone());
+        self.proxy.set_quiet_orders(&orders);
         if let Some(kernel) = &self.kernel {
             kernel.quiet_closer.set_orders(orders);
         }

@@ -3,62 +3,142 @@
 //! Only the first thread accepts, so a new connection wakes at most two threads. Pooled connections
 //! last for hours, so the count spreads them better than a race between the threads would.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::Ordering::Relaxed;
 
 use lb_kernel::firewall::ListenerFilter;
 use lb_kernel::tables::canonical_socket_address;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
-use tokio::time::sleep;
+use rustix::event::epoll::{self, EventFlags};
 use tracing::{debug, warn};
 
+use super::connection::{Client, Connection};
+use super::event_loop::{EventLoop, Token};
 use super::policy::Request;
 use super::sockets::{accept, set_options};
 use super::tables::now_us;
+use super::worker::Command;
 use super::{Listening, Shared};
 
 /// Pause after `accept` has failed, for example because no file descriptor is free. The clients wait
 /// in the listen queue meanwhile.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const PAUSE_US: u64 = 50_000;
 
-/// A new connection that belongs to no thread yet. See [`Connection`](super::connection::Connection)
-/// for the fields.
-pub(super) struct Accepted {
-    pub(super) socket: OwnedFd,
-    pub(super) request: Request,
-    pub(super) needs_header: bool,
-    pub(super) is_counted: bool,
-    pub(super) accepted_us: u64,
+/// After this many connections of a listener, the open connections get their turn.
+const ACCEPTS_PER_TURN: usize = 64;
+
+/// The listeners of a thread.
+#[derive(Default)]
+pub(super) struct Acceptor {
+    listeners: BTreeMap<u32, (Listening, Arc<TcpListener>)>,
+    last_number: u32,
+    /// The listeners that may have connections.
+    ready: Vec<u32>,
+    paused_until_us: u64,
 }
 
-/// Calls `serve` for each new connection of a listener.
-pub(super) async fn accept_all(
-    shared: &Shared,
-    (key, listener): (Listening, Arc<TcpListener>),
-    serve: impl Fn(Accepted),
-) {
-    // The listener may be from an earlier release. It also works without the options.
-    let _ = set_options(&listener);
-    // SAFETY: the listener owns its file descriptor, always returns the same one, and lives as
-    // long as the `AsyncFd`.
-    let listener = match unsafe { AsyncFd::register_with_interest(listener, Interest::READABLE) } {
-        Ok(listener) => listener,
-        Err(error) => return warn!(%error, "a thread of the proxy cannot accept connections"),
-    };
-    loop {
-        let accepted = listener.async_io(Interest::READABLE, |listener| accept(listener));
-        match accepted.await {
-            Ok((socket, client)) => identify(shared, key, socket, client).map_or((), &serve),
-            Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
-            Err(error) => {
-                debug!(%error, "the proxy cannot accept a connection");
-                sleep(ACCEPT_PAUSE).await;
+impl Acceptor {
+    /// Accepts from exactly these listeners.
+    pub(super) fn listen(
+        &mut self,
+        mut wanted: BTreeMap<Listening, Arc<TcpListener>>,
+        epoll: &OwnedFd,
+    ) {
+        self.listeners.retain(|_, (key, listener)| {
+            let stays = wanted
+                .get(key)
+                .is_some_and(|new| Arc::ptr_eq(new, listener));
+            match stays {
+                true => drop(wanted.remove(key)),
+                false => drop(epoll::delete(epoll, listener)),
+            }
+            stays
+        });
+        for (key, listener) in wanted {
+            // The listener may be from an earlier release. It also works without the options.
+            let _ = set_options(&listener);
+            self.last_number += 1;
+            match epoll::add(
+                epoll,
+                &listener,
+                Token::Listener(self.last_number).encode(),
+                EventFlags::IN | EventFlags::ET,
+            ) {
+                Ok(()) => drop(self.listeners.insert(self.last_number, (key, listener))),
+                Err(error) => warn!(%error, "a thread of the proxy cannot accept connections"),
             }
         }
+    }
+
+    /// Notes the event of a listener.
+    pub(super) fn note(&mut self, number: u32) {
+        if !self.ready.contains(&number) {
+            self.ready.push(number);
+        }
+    }
+
+    /// Accepts the waiting connections. Returns when this has to be called again without an event.
+    pub(super) fn accept(&mut self, event_loop: &mut EventLoop) -> u64 {
+        let now_us = event_loop.context.now_us;
+        self.ready.retain(|number| {
+            let Some((key, listener)) = self.listeners.get(number) else {
+                return false;
+            };
+            let attempts = if now_us < self.paused_until_us {
+                0
+            } else {
+                ACCEPTS_PER_TURN
+            };
+            for _ in 0..attempts {
+                match accept(listener) {
+                    Ok((socket, address)) => {
+                        if let Some(client) =
+                            identify(&event_loop.context.shared, *key, socket, address)
+                        {
+                            distribute(client, event_loop);
+                        }
+                    }
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => return false,
+                    Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
+                    // The listener was shut down, and is about to be removed.
+                    Err(error) if error.kind() == ErrorKind::InvalidInput => return false,
+                    Err(error) => {
+                        debug!(%error, "the proxy cannot accept a connection");
+                        self.paused_until_us = now_us + PAUSE_US;
+                        break;
+                    }
+                }
+            }
+            true
+        });
+        if self.ready.is_empty() {
+            u64::MAX
+        } else {
+            self.paused_until_us
+        }
+    }
+}
+
+/// If the proxy has used its share of the file descriptors, the connection is rejected.
+fn distribute(client: Client, event_loop: &mut EventLoop) {
+    let shared = &event_loop.context.shared;
+    if shared.connection_count() >= shared.connections_max {
+        return client.reject(shared);
+    }
+    // Of equal ones, this is the first: the own thread.
+    let mailboxes = shared.mailboxes.iter().enumerate();
+    let Some((index, mailbox)) = mailboxes.min_by_key(|(_, it)| it.connections().load(Relaxed))
+    else {
+        return;
+    };
+    // It is counted here, so that it counts for the next connection of a burst.
+    mailbox.connections().fetch_add(1, Relaxed);
+    match index {
+        0 => event_loop.add(Connection::new(client, None, Default::default())),
+        _ => mailbox.send(Command::Serve(client)),
     }
 }
 
@@ -68,7 +148,7 @@ fn identify(
     key: Listening,
     socket: OwnedFd,
     client: SocketAddr,
-) -> Option<Accepted> {
+) -> Option<Client> {
     let (source, listen, is_counted, needs_header) = match key {
         Listening::Service(listen) => {
             let settings = shared.settings();
@@ -91,7 +171,7 @@ fn identify(
             (source, listen, origin.is_counted != 0, false)
         }
     };
-    Some(Accepted {
+    Some(Client {
         socket,
         request: Request {
             client: SocketAddr::new(client.ip(), client.port()),

@@ -18,14 +18,13 @@ use lb_config::Mode;
 use lb_engine::{KernelTables, NextHop, ServiceEntry, Settings, TargetEntry};
 use lb_host::process::descriptor_store;
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpStream;
 use tracing::{info, warn};
 
 use super::Listeners;
-use super::connection::{Connection, Server};
+use super::connection::{Client, Connection, Parts, Server};
 use super::policy::{Lease, Policy, Request};
-use super::relay::Stream;
 use super::sockets::set_options;
+use super::stream::Stream;
 
 /// The description of the descriptors. They follow in this order: the listeners, and for each
 /// connection the client's socket and, if it has one, the server's.
@@ -88,18 +87,20 @@ pub(super) struct KeptConnection {
 }
 
 impl KeptConnection {
-    pub(super) fn keep(mut connection: Connection) -> io::Result<Self> {
-        let leave = |socket: TcpStream| socket.into_std().map(OwnedFd::from);
-        let client = leave(connection.client)?;
+    pub(super) fn keep(parts: Parts) -> io::Result<Self> {
+        let Parts {
+            client,
+            streams: [mut to_server, mut to_client],
+            ..
+        } = parts;
         let (mut saved_server, mut server) = (None, None);
         if let Some(Server {
             socket,
             lease,
-            source,
-            handshake_us,
-        }) = connection.server
+            handshake: Some((source, handshake_us)),
+        }) = parts.server
         {
-            server = Some(leave(socket)?);
+            server = socket;
             if lease.assignment.is_stale() {
                 return Err(io::Error::other("its server's connections were reset"));
             }
@@ -113,28 +114,25 @@ impl KeptConnection {
             // The kernel's tables must go on counting the connection.
             std::mem::forget(lease);
         }
-        let pending = [
-            connection.to_server.take_pending()?,
-            connection.to_client.take_pending()?,
-        ];
+        let pending = [to_server.take_pending()?, to_client.take_pending()?];
         let saved = SavedConnection {
-            request: connection.request,
-            needs_header: connection.needs_header,
-            is_counted: connection.is_counted,
-            accepted_us: connection.accepted_us,
+            request: client.request,
+            needs_header: client.needs_header,
+            is_counted: client.is_counted,
+            accepted_us: client.accepted_us,
             server: saved_server,
-            bytes: [connection.to_server.bytes, connection.to_client.bytes],
+            bytes: [to_server.bytes, to_client.bytes],
             pending: pending.map(|bytes| BASE64_STANDARD.encode(bytes)),
         };
         Ok(Self {
             saved,
-            client,
+            client: client.socket,
             server,
             lease: None,
         })
     }
 
-    /// Registers the sockets with the runtime of this thread.
+    /// Returns the connection, with the socket options of this release.
     pub(super) fn resume(self) -> io::Result<Connection> {
         let saved = self.saved;
         let stream = |index: usize| {
@@ -144,30 +142,24 @@ impl KeptConnection {
                 saved.bytes[index],
             ))
         };
-        let (to_server, to_client) = (stream(0)?, stream(1)?);
-        let register = |socket: OwnedFd| {
-            set_options(&socket)?;
-            TcpStream::from_std(socket.into())
-        };
-        let server = match (saved.server, self.server, self.lease) {
-            (Some(saved), Some(socket), Some(lease)) => Some(Server {
-                socket: register(socket)?,
-                lease,
-                source: saved.source,
-                handshake_us: saved.handshake_us,
-            }),
-            _ => None,
-        };
-        Ok(Connection {
-            client: register(self.client)?,
+        let streams = [stream(0)?, stream(1)?];
+        self.server
+            .iter()
+            .chain([&self.client])
+            .try_for_each(set_options)?;
+        let server = saved.server.zip(self.lease).map(|(saved, lease)| Server {
+            lease,
+            socket: self.server,
+            handshake: Some((saved.source, saved.handshake_us)),
+        });
+        let client = Client {
+            socket: self.client,
             request: saved.request,
             needs_header: saved.needs_header,
             is_counted: saved.is_counted,
             accepted_us: saved.accepted_us,
-            server,
-            to_server,
-            to_client,
-        })
+        };
+        Ok(Connection::new(client, server, streams))
     }
 
     /// Returns the ID under which the connection is counted, if it has a server.

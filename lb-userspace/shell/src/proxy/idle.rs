@@ -3,15 +3,12 @@
 //! As with the kernel program, TCP keepalives of the client or the server keep a connection open.
 //! This host answers them, so only the segment counters of the sockets show them.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use lb_common::tables::flow::Tick;
 use lb_kernel::clock;
-use tokio::net::TcpStream;
-use tokio::time::sleep;
 
-use super::socket_queues::{Arrivals, arrivals};
+use super::socket_queues::Arrivals;
 use super::sockets::KEEPALIVE_TIME;
 
 /// Maximum time between two samples, so that at most one keepalive of the proxy is between them.
@@ -20,28 +17,35 @@ const INTERVAL_MAX: Duration = Duration::from_secs(KEEPALIVE_TIME.as_secs() / 2)
 /// Minimum number of samples in a timeout. A keepalive in the same interval as data is missed.
 const SAMPLES_MIN: u32 = 4;
 
-/// Returns when the connection has been idle for `timeout`, which a reload can change.
-pub(super) async fn wait_until_idle(
-    sockets: [&TcpStream; 2],
-    last_active: &AtomicU32,
-    timeout: impl Fn() -> Duration,
-) {
-    let mut watch = KeepaliveWatch::default();
-    let (mut sampled_activity, mut left) = (None, timeout());
-    loop {
-        sleep(left.min(timeout() / SAMPLES_MIN).min(INTERVAL_MAX)).await;
-        let (now, mut active) = (clock::now(), last_active.load(Ordering::Relaxed));
-        let has_data = sampled_activity != Some(active);
-        if watch.has_keepalive(sockets.map(arrivals), now, has_data) {
-            active = now.0;
-            last_active.store(active, Ordering::Relaxed);
+/// Samples the activity of a connection.
+#[derive(Default)]
+pub(super) struct IdleWatch {
+    keepalives: KeepaliveWatch,
+    /// The last activity, as the previous sample has seen it.
+    sampled_activity: Option<Tick>,
+}
+
+impl IdleWatch {
+    /// Returns true before the first sample.
+    pub(super) const fn is_new(&self) -> bool {
+        self.sampled_activity.is_none()
+    }
+
+    /// Returns the time until the next sample, or `None` if the connection has been idle for `timeout`.
+    pub(super) fn sample(
+        &mut self,
+        arrivals: [Arrivals; 2],
+        last_active: &mut Tick,
+        timeout: Duration,
+    ) -> Option<Duration> {
+        let (now, has_data) = (clock::now(), self.sampled_activity != Some(*last_active));
+        if self.keepalives.has_keepalive(arrivals, now, has_data) {
+            *last_active = now;
         }
-        sampled_activity = Some(active);
-        let idle = Duration::from_millis(Tick(active).milliseconds_before(now));
-        left = timeout().saturating_sub(idle);
-        if left.is_zero() {
-            return;
-        }
+        self.sampled_activity = Some(*last_active);
+        let left =
+            timeout.saturating_sub(Duration::from_millis(last_active.milliseconds_before(now)));
+        (!left.is_zero()).then(|| left.min(timeout / SAMPLES_MIN).min(INTERVAL_MAX))
     }
 }
 

@@ -7,24 +7,23 @@
 //! If the host's firewall is obeyed, it also holds the ports of all other services. Their listeners have
 //! a filter, and only accept the connections that the kernel path cannot take.
 //!
-//! `worker` is a thread, `acceptor` accepts, `connection` is the life of one connection, and `relay`
-//! moves its bytes.
-//! `waiting` is the link to the queue, and `handover` the link to the next agent. `quiet` finds a
-//! moment between two requests.
+//! `worker` is a thread, which runs one `event_loop`. `acceptor` accepts. A `connection` has a `machine`
+//! without IO, whose decisions `orders` executes, and a `stream` for each direction. `waiting` is the
+//! link to the queue, and `handover` the link to the next agent.
 
 mod acceptor;
-mod client_watch;
 mod connection;
+mod event_loop;
 mod handover;
 mod idle;
 mod log;
+mod machine;
+mod orders;
 mod policy;
-mod quiet;
-mod registry;
-mod relay;
 mod settings;
 mod socket_queues;
 mod sockets;
+mod stream;
 mod tables;
 mod waiting;
 mod worker;
@@ -33,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::num::NonZero;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::{io, thread};
 
 pub use handover::Inheritance;
@@ -48,13 +48,13 @@ use lb_kernel::sockets::ProxyHook;
 pub use log::LogBuffer;
 use parking_lot::Mutex;
 pub use policy::Policy;
-use registry::Registry;
 use rustix::net::Shutdown;
 use settings::{ServiceSettings, Settings};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tracing::{debug, error, info, warn};
 pub use waiting::{Change, WaitingClients};
-use worker::{Command, Worker};
+use worker::{Command, Mailbox, Worker};
 
 /// Maximum number of threads.
 const THREADS_MAX: usize = 8;
@@ -75,13 +75,13 @@ enum Listening {
 struct Shared {
     policy: Arc<Policy>,
     settings: Mutex<Arc<Settings>>,
-    /// One permit for each connection that the proxy has file descriptors for.
-    permits: Arc<Semaphore>,
+    /// The number of connections that the proxy has file descriptors for.
+    connections_max: usize,
     queue: mpsc::UnboundedSender<waiting::Message>,
     events: mpsc::Sender<Event>,
     log: Arc<LogBuffer>,
-    registries: Vec<Arc<Registry>>,
-    quiet_orders: Mutex<QuietOrders>,
+    /// The first thread accepts the connections for all.
+    mailboxes: Vec<Mailbox>,
     /// `None` if the kernel's services have no listeners.
     detours: Option<Detours>,
 }
@@ -95,16 +95,25 @@ impl Shared {
         self.settings.lock().of(listen)
     }
 
-    fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.permits).try_acquire_owned().ok()
+    fn connection_count(&self) -> usize {
+        let counts = self.mailboxes.iter().map(Mailbox::connections);
+        counts.map(|count| count.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Makes all connections look at the state of their target.
+    fn review(&self) {
+        for mailbox in &self.mailboxes {
+            mailbox.send(Command::Review);
+        }
     }
 }
 
 /// Controls the proxy.
 pub struct Proxy {
     shared: Arc<Shared>,
-    /// The first one accepts the connections for all.
     workers: Vec<Worker>,
+    /// Tell the threads when a server has said which sessions are idle.
+    messengers: Mutex<JoinSet<()>>,
     /// The listeners of the services. Some of them may not be in use yet.
     listeners: Listeners,
     /// For the listeners of the kernel's services. `None` if these services have no listeners.
@@ -150,22 +159,21 @@ impl Proxy {
         let shared = Arc::new(Shared {
             policy: Arc::clone(&policy),
             settings: Mutex::default(),
-            permits: Arc::new(Semaphore::new(budget.proxied)),
+            connections_max: budget.proxied,
             queue,
             events,
             log: Arc::default(),
-            registries: (0..threads).map(|_| Arc::default()).collect(),
-            quiet_orders: Mutex::default(),
+            mailboxes: (0..threads)
+                .map(|_| Mailbox::new())
+                .collect::<io::Result<_>>()?,
             detours,
         });
-        let pipes = (budget.pipes / threads).min(relay::PIPES_MAX);
-        let mut workers = Vec::new();
-        for registry in shared.registries.iter().cloned() {
-            let worker = Worker::start(Arc::clone(&shared), registry, pipes, &workers)?;
-            workers.insert(0, worker);
-        }
+        let pipes = (budget.pipes / threads).min(stream::PIPES_MAX);
+        let mailboxes = shared.mailboxes.iter().cloned();
+        let workers = mailboxes.map(|mailbox| Worker::start(Arc::clone(&shared), mailbox, pipes));
         let proxy = Self {
-            workers,
+            workers: workers.collect::<io::Result<_>>()?,
+            messengers: Mutex::default(),
             shared,
             listeners,
             filter,
@@ -338,18 +346,27 @@ impl Proxy {
             .iter()
             .any(|op| matches!(op, Op::ResetConnections { .. }))
         {
-            for worker in &self.workers {
-                worker.send(Command::ResetStale);
-            }
+            self.shared.review();
         }
     }
 
-    /// Replaces the orders to close quiet connections.
-    pub fn set_quiet_orders(&self, orders: QuietOrders) {
-        *self.shared.quiet_orders.lock() = orders;
+    /// Replaces the orders to close quiet connections. Must be called in a runtime.
+    pub fn set_quiet_orders(&self, orders: &QuietOrders) {
         for worker in &self.workers {
-            worker.send(Command::WatchQuiet);
+            worker.send(Command::Quiet(orders.clone()));
         }
+        let mut messengers = JoinSet::new();
+        for order in orders.values().cloned() {
+            let shared = Arc::clone(&self.shared);
+            messengers.spawn(async move {
+                while order.remaining() > 0 {
+                    let answered = order.next_answer();
+                    shared.review();
+                    answered.await;
+                }
+            });
+        }
+        *self.messengers.lock() = messengers;
     }
 
     /// Returns the reasons why clients cannot reach services.
@@ -421,33 +438,32 @@ impl ProxyReader {
 
     /// Returns the number of connections, including those that wait for a server.
     pub fn connection_count(&self) -> u64 {
-        self.0
-            .registries
-            .iter()
-            .map(|registry| registry.count() as u64)
-            .sum()
+        self.0.connection_count() as u64
     }
 
     /// Returns the connections that have a server.
     pub fn connections(&self) -> Vec<Connection> {
-        self.0
-            .registries
-            .iter()
-            .flat_map(|registry| registry.list())
+        let mailboxes = self.0.mailboxes.iter();
+        mailboxes
+            .filter_map(|it| it.visit(|event_loop| event_loop.list()))
+            .flatten()
             .collect()
     }
 
     /// Resets the open connections that match `filter`, and returns them.
     pub fn reset_matching(&self, filter: &ConnectionFilter) -> Vec<Connection> {
-        (self.0.registries.iter())
-            .flat_map(|registry| registry.reset_matching(filter))
+        let mailboxes = self.0.mailboxes.iter();
+        mailboxes
+            .filter_map(|it| it.visit(|event_loop| event_loop.reset_matching(filter)))
+            .flatten()
             .collect()
     }
 
     /// Returns a message for the operator if the proxy is short of file descriptors.
     pub fn concern(&self) -> Option<Concern> {
-        let (left, open) = (self.0.permits.available_permits(), self.connection_count());
-        (left as u64 * 9 < open).then(|| Concern {
+        let open = self.0.connection_count();
+        let left = self.0.connections_max.saturating_sub(open);
+        (left * 9 < open).then(|| Concern {
             urgency: Urgency::Soon,
             what: format!(
                 "The proxy has {open} connections, and file descriptors for {left} more; further \

@@ -1,58 +1,10 @@
 //! Asks the kernel what remains in the queues of a TCP socket, and what has arrived. `rustix` has
 //! none of these calls.
 
-use std::io;
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::time::Duration;
 
-use libc::{IPPROTO_TCP, TCP_INFO, TCP_INQ, c_int};
-
-/// Makes the kernel tell [`receive`] whether bytes remain. Without this, `receive` assumes so.
-pub(super) fn report_unread(socket: impl AsFd) {
-    let (socket, on) = (socket.as_fd().as_raw_fd(), 1 as c_int);
-    let length = size_of_val(&on) as libc::socklen_t;
-    // SAFETY: the pointer and the length are those of `on`.
-    unsafe { libc::setsockopt(socket, IPPROTO_TCP, TCP_INQ, (&raw const on).cast(), length) };
-}
-
-/// What a socket has for the next read.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unread {
-    Nothing,
-    /// The end of the stream, or one byte: the kernel reports both in the same way.
-    ProbablyEnd,
-    More,
-}
-
-/// Reads from a socket. Returns the number of bytes, and what remains.
-///
-/// A short read does not show this, because reads also stop at an urgent byte.
-pub(super) fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Unread)> {
-    #[repr(C)]
-    struct Control {
-        header: libc::cmsghdr,
-        unread: c_int,
-    }
-    // SAFETY: both structs only have integers and pointers, for which zero is valid.
-    let (mut message, mut control): (libc::msghdr, Control) = unsafe { std::mem::zeroed() };
-    let mut bytes = libc::iovec {
-        iov_base: buffer.as_mut_ptr().cast(),
-        iov_len: buffer.len(),
-    };
-    (message.msg_iov, message.msg_iovlen) = (&raw mut bytes, 1);
-    message.msg_control = (&raw mut control).cast();
-    message.msg_controllen = size_of::<Control>() as _;
-    // SAFETY: `message` points to `buffer` and `control`, has their lengths, and they outlive the call.
-    let length = unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut message, 0) };
-    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
-    let kind = (control.header.cmsg_level, control.header.cmsg_type);
-    let unread = match (kind, control.unread) {
-        ((IPPROTO_TCP, TCP_INQ), 0) => Unread::Nothing,
-        ((IPPROTO_TCP, TCP_INQ), 1) => Unread::ProbablyEnd,
-        _ => Unread::More,
-    };
-    Ok((length, unread))
-}
+use libc::{IPPROTO_TCP, TCP_INFO, c_int};
 
 /// Returns true if bytes wait to be read or acknowledged, or if the connection has failed.
 pub(super) fn has_queued_bytes(socket: impl AsFd) -> bool {

@@ -9,10 +9,6 @@ use lb_config::Config;
 use lb_kernel::firewall::ListenerFilter;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
-use tokio::io::Interest;
-use tokio::net::TcpStream;
-
-use super::socket_queues::report_unread;
 
 /// The kernel reduces this length of the listen queue to `net.core.somaxconn`.
 const BACKLOG: i32 = 65_535;
@@ -28,16 +24,17 @@ fn open(address: SocketAddr) -> io::Result<OwnedFd> {
         SocketAddr::V4(_) => AddressFamily::INET,
         SocketAddr::V6(_) => AddressFamily::INET6,
     };
-    let socket = rustix::net::socket_with(family, SocketType::STREAM, FLAGS, None)?;
-    set_options(&socket)?;
-    Ok(socket)
+    Ok(rustix::net::socket_with(
+        family,
+        SocketType::STREAM,
+        FLAGS,
+        None,
+    )?)
 }
 
-/// Sets the options of a new socket, or of one that an earlier release has opened.
+/// Sets all options that a lasting connection needs.
 pub(super) fn set_options(socket: impl AsFd) -> io::Result<()> {
-    // The two ends have already decided how to fill their segments.
-    sockopt::set_tcp_nodelay(&socket, true)?;
-    report_unread(&socket);
+    send_at_once(&socket);
     // If the agent is killed, a FIN would make a cut stream look complete.
     reset_on_close(&socket, true);
     // This host answers the keepalives of each end, so it must notice that the other has vanished.
@@ -52,6 +49,7 @@ pub(super) fn listen(
     filter: Option<&ListenerFilter>,
 ) -> io::Result<TcpListener> {
     let socket = open(address)?;
+    set_options(&socket)?;
     filter.map_or(Ok(()), |filter| filter.attach(&socket))?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     // Sandboxes such as gVisor lack this option, and do not need it for their own addresses.
@@ -87,48 +85,50 @@ pub(super) fn accept(listener: &TcpListener) -> io::Result<(OwnedFd, SocketAddr)
     Ok((socket, client.ok_or(ErrorKind::ConnectionAborted)?))
 }
 
-/// Connects to a server. Also returns the address and port that the server sees.
+/// Starts to connect to a server. A short connection needs no more options than this sets.
 ///
 /// With `has_bytes`, the last ACK of the handshake is held back to share a segment with them. The caller
 /// must send them, and then call [`acknowledge`].
-pub(super) async fn connect(
-    server: SocketAddr,
-    has_bytes: bool,
-) -> io::Result<(TcpStream, SocketAddr)> {
+pub(super) fn start_connect(server: SocketAddr, has_bytes: bool) -> io::Result<OwnedFd> {
     let socket = open(server)?;
+    reset_on_close(&socket, true);
     if has_bytes {
         // This only saves a segment.
         let _ = sockopt::set_tcp_quickack(&socket, false);
     }
     match rustix::net::connect(&socket, &server) {
-        Ok(()) | Err(Errno::INPROGRESS) => {}
-        Err(error) => return Err(error.into()),
+        Ok(()) | Err(Errno::INPROGRESS) => Ok(socket),
+        Err(error) => Err(error.into()),
     }
-    let socket = TcpStream::from_std(socket.into())?;
-    if socket.ready(Interest::WRITABLE).await?.is_write_closed() {
-        // A server that has accepted and then reset the connection may have said why. Reading the
-        // error would hide the reset from the relay, so look for data first.
-        if rustix::io::ioctl_fionread(&socket)? == 0 {
-            return Err(socket
-                .take_error()?
-                .unwrap_or_else(|| ErrorKind::NotConnected.into()));
-        }
-    }
-    let source = socket.local_addr()?;
-    // If nothing listens on a port of this host, the kernel can select it as the source port.
-    if source == server {
-        return Err(ErrorKind::ConnectionRefused.into());
-    }
-    Ok((socket, source))
 }
 
-/// Ends the delay of ACKs after [`connect`], for which a server with Nagle's algorithm would wait.
+/// Returns the address and port that the server sees, or why the handshake has failed.
+pub(super) fn finish_connect(
+    socket: &OwnedFd,
+    server: SocketAddr,
+    has_error: bool,
+) -> io::Result<SocketAddr> {
+    // A server that has accepted and then reset the connection may have said why. Reading the error
+    // would hide the reset from the relay, so look for data first.
+    if has_error && rustix::io::ioctl_fionread(socket)? == 0 {
+        sockopt::socket_error(socket)??;
+        return Err(ErrorKind::NotConnected.into());
+    }
+    let source = SocketAddr::try_from(rustix::net::getsockname(socket)?)?;
+    // If nothing listens on a port of this host, the kernel can select it as the source port.
+    match source == server {
+        true => Err(ErrorKind::ConnectionRefused.into()),
+        false => Ok(source),
+    }
+}
+
+/// Ends the delay of ACKs after [`start_connect`], for which a server with Nagle's algorithm would wait.
 pub(super) fn acknowledge(socket: impl AsFd) {
     let _ = sockopt::set_tcp_quickack(socket, true);
 }
 
-/// Sends the bytes that were written with `MSG_MORE`.
-pub(super) fn send_held_bytes(socket: impl AsFd) {
+/// Turns Nagle's algorithm off: the two ends have already decided how to fill their segments.
+pub(super) fn send_at_once(socket: impl AsFd) {
     let _ = sockopt::set_tcp_nodelay(socket, true);
 }
 
@@ -165,17 +165,13 @@ pub(super) fn host_addresses(config: &Config) -> Vec<IpAddr> {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn clients_and_servers_get_keepalives() {
+    #[test]
+    fn a_client_inherits_the_keepalives_of_the_listener() {
         let listener = listen((Ipv4Addr::LOCALHOST, 0).into(), None).unwrap();
         listener.set_nonblocking(false).unwrap();
-        let (connected, _) = connect(listener.local_addr().unwrap(), false)
-            .await
-            .unwrap();
-        let (accepted, _) = accept(&listener).unwrap();
-        for socket in [connected.as_fd(), accepted.as_fd()] {
-            assert_eq!(sockopt::socket_keepalive(socket), Ok(true));
-            assert_eq!(sockopt::tcp_keepidle(socket), Ok(KEEPALIVE_TIME));
-        }
+        let _client = start_connect(listener.local_addr().unwrap(), false).unwrap();
+        let (socket, _) = accept(&listener).unwrap();
+        assert_eq!(sockopt::socket_keepalive(&socket), Ok(true));
+        assert_eq!(sockopt::tcp_keepidle(&socket), Ok(KEEPALIVE_TIME));
     }
 }

@@ -13,9 +13,11 @@ use lb_engine::retry::Refusal;
 use lb_kernel::queue::QueueReader;
 use lb_kernel::tables::mapped_address;
 use parking_lot::Mutex;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
 
 use super::policy::{Lease, Policy, Request};
+use super::worker::{Command, Mailbox};
 
 /// A server that has refused a connection is tried again after this time.
 const RETRY_INTERVAL: Duration = Duration::from_millis(900);
@@ -29,6 +31,24 @@ pub(super) struct Ticket {
     stage: Arc<Mutex<Stage>>,
     queue: mpsc::UnboundedSender<Message>,
     connection: Connection,
+    /// While the connection waits: the way of the answer, and why there is no server.
+    answer: Option<(oneshot::Receiver<Result<Lease, Reason>>, Reason)>,
+}
+
+/// The way to a waiting connection.
+struct Reply {
+    sender: oneshot::Sender<Result<Lease, Reason>>,
+    /// This is dropped after the sender, so that the connection finds the answer, or that none comes.
+    _alarm: Alarm,
+}
+
+/// Wakes the connection at this place of a thread when it is dropped.
+struct Alarm(Mailbox, usize);
+
+impl Drop for Alarm {
+    fn drop(&mut self) {
+        self.0.send(Command::Wake(self.1));
+    }
 }
 
 /// A message to the queue's thread. Their number is limited by the number of connections.
@@ -46,7 +66,7 @@ pub(super) struct Waiter {
     reason: Reason,
     stage: Arc<Mutex<Stage>>,
     /// `None` after the admission or rejection.
-    reply: Option<oneshot::Sender<Result<Lease, Reason>>>,
+    reply: Option<Reply>,
 }
 
 impl Ticket {
@@ -58,28 +78,43 @@ impl Ticket {
                 client: request.client,
                 service: request.listen,
             },
+            answer: None,
         }
     }
 
-    /// Waits for a server. `reason` is why there is none now.
-    pub(super) async fn wait(
-        &self,
+    /// Asks for a server. `reason` is why there is none now. The answer wakes the connection at `key`.
+    pub(super) fn join(
+        &mut self,
         request: Request,
         tried: TriedServers,
         reason: Reason,
-    ) -> Result<Lease, Reason> {
-        let (reply, answer) = oneshot::channel();
+        (mailbox, key): (Mailbox, usize),
+    ) {
+        let (sender, answer) = oneshot::channel();
+        self.answer = Some((answer, reason));
         let waiter = Waiter {
             request,
             tried,
             since: Instant::now(),
             reason,
             stage: Arc::clone(&self.stage),
-            reply: Some(reply),
+            reply: Some(Reply {
+                sender,
+                _alarm: Alarm(mailbox, key),
+            }),
         };
         // Without the thread, the answer is an error.
         let _ = (self.queue).send(Message::Wait(self.connection, Box::new(waiter)));
-        answer.await.unwrap_or(Err(reason))
+    }
+
+    /// Returns the queue's answer, once it has come.
+    pub(super) fn answer(&mut self) -> Option<Result<Lease, Reason>> {
+        let (answer, reason) = self.answer.as_mut()?;
+        match answer.try_recv() {
+            Ok(answer) => Some(answer),
+            Err(TryRecvError::Empty) => None,
+            Err(TryRecvError::Closed) => Some(Err(*reason)),
+        }
     }
 
     /// Tells the queue that the server has accepted the connection.
@@ -90,6 +125,8 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
+        // The queue recognizes the connection that has given up by this.
+        self.answer = None;
         let mut stage = self.stage.lock();
         if *stage == Stage::Open {
             *stage = Stage::Closed;
@@ -149,7 +186,7 @@ impl WaitingClients {
                     let keys = (0..).map(|index| alias(connection, index));
                     let mut known = keys.map_while(|key| self.waiters.get_key_value(&key));
                     let is_gone = |waiter: &Waiter| {
-                        (waiter.reply.as_ref()).is_some_and(oneshot::Sender::is_closed)
+                        (waiter.reply.as_ref()).is_some_and(|reply| reply.sender.is_closed())
                     };
                     let key = known.find_map(|(&key, waiter)| is_gone(waiter).then_some(key));
                     if let Some(key) = key {
@@ -218,7 +255,7 @@ impl WaitingClients {
             reader.add_wait(Connection { client, service }, waited);
         }
         waiter.since = Instant::now();
-        drop(waiter.reply.take().map(|reply| reply.send(result)));
+        drop(waiter.reply.take().map(|reply| reply.sender.send(result)));
         attempt
     }
 
@@ -230,7 +267,7 @@ impl WaitingClients {
     /// Rejects a connection.
     pub fn reject(&mut self, connection: Connection) {
         if let Some(waiter) = self.waiters.get_mut(&connection) {
-            drop((waiter.reply.take()).map(|reply| reply.send(Err(waiter.reason))));
+            drop((waiter.reply.take()).map(|reply| reply.sender.send(Err(waiter.reason))));
         }
     }
 

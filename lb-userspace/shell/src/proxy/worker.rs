@@ -2,50 +2,91 @@
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
-use std::sync::Arc;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 use std::{io, thread};
 
-use lb_common::tables::log::EndKind;
-use lb_common::tables::verdict::Reason;
-use tokio::net::TcpStream;
-use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet};
+use lb_kernel::quiet::QuietOrders;
+use parking_lot::Mutex;
+use rustix::buffer::spare_capacity;
+use rustix::event::epoll::{self, EventFlags};
+use rustix::event::{EventfdFlags, Timespec, eventfd};
 use tracing::warn;
 
-use super::acceptor::{Accepted, accept_all};
-use super::connection::Connection;
+use super::acceptor::Acceptor;
+use super::connection::{Client, Connection};
+use super::event_loop::{Context, EventLoop, Token};
 use super::handover::KeptConnection;
-use super::registry::{Order, Registration, Registry};
-use super::relay::{Stream, allow_pipes};
+use super::stream::Buffers;
+use super::tables::now_us;
 use super::{Listening, Shared};
+
+/// Maximum number of events in a turn.
+const EVENTS_MAX: usize = 256;
 
 /// A command to a thread.
 pub(super) enum Command {
     /// Accept from exactly these listeners.
     Listen(BTreeMap<Listening, Arc<TcpListener>>),
-    /// Serve a connection that another thread has accepted.
-    Serve(Box<Accepted>, Registration),
+    /// Serve a connection that another thread has accepted, and has added to this thread's count.
+    Serve(Client),
     /// Continue a connection of the previous agent.
     Resume(Box<KeptConnection>),
-    /// The connections of some targets were reset.
-    ResetStale,
-    /// The orders to close quiet connections have changed.
-    WatchQuiet,
+    /// The queue has answered the connection at this place.
+    Wake(usize),
+    /// The connections of some targets were reset, or a server has said which sessions are idle.
+    Review,
+    /// Replace the orders to close quiet connections.
+    Quiet(QuietOrders),
     /// End the thread. With true, its connections stay open.
     Stop { keep: bool },
 }
 
 /// The way to a thread.
 #[derive(Clone)]
-pub(super) struct Mailbox {
-    commands: mpsc::UnboundedSender<Command>,
-    registry: Arc<Registry>,
+pub(super) struct Mailbox(Arc<MailboxState>);
+
+struct MailboxState {
+    /// `None` after the thread has ended.
+    commands: Mutex<Option<Vec<Command>>>,
+    bell: OwnedFd,
+    connections: AtomicUsize,
+    /// The thread holds this lock, except while it waits for events.
+    event_loop: Mutex<Weak<Mutex<EventLoop>>>,
 }
 
 impl Mailbox {
-    fn send(&self, command: Command) {
-        // If the thread panicked, the process ends.
-        drop(self.commands.send(command));
+    pub(super) fn new() -> io::Result<Self> {
+        Ok(Self(Arc::new(MailboxState {
+            commands: Mutex::new(Some(Vec::new())),
+            bell: eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?,
+            connections: AtomicUsize::new(0),
+            event_loop: Mutex::default(),
+        })))
+    }
+
+    pub(super) fn send(&self, command: Command) {
+        let is_first = self.0.commands.lock().as_mut().is_some_and(|commands| {
+            commands.push(command);
+            commands.len() == 1
+        });
+        if is_first {
+            // Each write is an event, so the counter is never read. It takes centuries to overflow.
+            let _ = rustix::io::write(&self.0.bell, &1_u64.to_ne_bytes());
+        }
+    }
+
+    /// Returns the number of the thread's connections.
+    pub(super) fn connections(&self) -> &AtomicUsize {
+        &self.0.connections
+    }
+
+    /// Calls `work` between two turns of the thread, unless it has ended.
+    pub(super) fn visit<T>(&self, work: impl FnOnce(&mut EventLoop) -> T) -> Option<T> {
+        let event_loop = self.0.event_loop.lock().upgrade()?;
+        Some(work(&mut event_loop.lock()))
     }
 }
 
@@ -56,34 +97,27 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// Starts a thread that may open this many `pipes`, and that shares the connections that it accepts
-    /// with the `others`.
-    pub(super) fn start(
-        shared: Arc<Shared>,
-        registry: Arc<Registry>,
-        pipes: usize,
-        others: &[Self],
-    ) -> io::Result<Self> {
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_all().build()?;
-        let (commands, receiver) = mpsc::unbounded_channel();
-        let mailbox = Mailbox {
-            commands,
-            registry: Arc::clone(&registry),
-        };
-        let others = others.iter().map(|other| other.mailbox.clone()).collect();
+    /// Starts the thread of a `mailbox`, which may open this many `pipes`.
+    pub(super) fn start(shared: Arc<Shared>, mailbox: Mailbox, pipes: usize) -> io::Result<Self> {
+        let epoll = Arc::new(epoll::create(epoll::CreateFlags::CLOEXEC)?);
+        epoll::add(
+            &epoll,
+            &mailbox.0.bell,
+            Token::Mailbox.encode(),
+            EventFlags::IN | EventFlags::ET,
+        )?;
+        let event_loop = Arc::new(Mutex::new(EventLoop::new(Context {
+            shared,
+            mailbox: mailbox.clone(),
+            epoll: Arc::clone(&epoll),
+            buffers: Buffers::new(pipes),
+            quiet_orders: QuietOrders::new(),
+            now_us: 0,
+            last_serial: 0,
+        })));
+        *mailbox.0.event_loop.lock() = Arc::downgrade(&event_loop);
         let thread = thread::Builder::new().name("proxy".to_owned());
-        let thread = thread.spawn(move || {
-            allow_pipes(pipes);
-            let (kept, kept_receiver) = mpsc::unbounded_channel();
-            let context = Context {
-                shared,
-                registry,
-                others,
-                kept,
-            };
-            runtime.block_on(run(Arc::new(context), receiver, kept_receiver))
-        })?;
+        let thread = thread.spawn(move || run(&event_loop, &epoll))?;
         Ok(Self { mailbox, thread })
     }
 
@@ -98,132 +132,77 @@ impl Worker {
     }
 }
 
-/// What the tasks of a thread share.
-struct Context {
-    shared: Arc<Shared>,
-    registry: Arc<Registry>,
-    others: Vec<Mailbox>,
-    kept: mpsc::UnboundedSender<KeptConnection>,
+fn run(event_loop: &Mutex<EventLoop>, epoll: &OwnedFd) -> Vec<KeptConnection> {
+    let (mut events, mut commands) = (Vec::with_capacity(EVENTS_MAX), Vec::new());
+    let (mut acceptor, mut due_us) = (Acceptor::default(), u64::MAX);
+    loop {
+        let pause =
+            (due_us != u64::MAX).then(|| Duration::from_micros(due_us.saturating_sub(now_us())));
+        let timeout = pause.and_then(|pause| Timespec::try_from(pause).ok());
+        // Only a signal makes this fail.
+        let _ = epoll::wait(epoll, spare_capacity(&mut events), timeout.as_ref());
+        let this = &mut *event_loop.lock();
+        this.context.now_us = now_us();
+        for event in events.drain(..) {
+            match Token::decode(event.data) {
+                Token::Socket { key, end, serial } => this.note(key, end, serial, event.flags),
+                Token::Listener(number) => acceptor.note(number),
+                Token::Mailbox => commands.extend(
+                    this.context
+                        .mailbox
+                        .0
+                        .commands
+                        .lock()
+                        .iter_mut()
+                        .flat_map(|it| it.drain(..)),
+                ),
+            }
+        }
+        let mut needs_review = false;
+        for command in commands.drain(..) {
+            match command {
+                Command::Listen(listeners) => acceptor.listen(listeners, epoll),
+                Command::Serve(client) => {
+                    this.add(Connection::new(client, None, Default::default()))
+                }
+                Command::Resume(connection) => resume(*connection, this),
+                Command::Wake(key) => this.wake(key),
+                Command::Review => needs_review = true,
+                Command::Quiet(orders) => {
+                    this.context.quiet_orders = orders;
+                    needs_review = true;
+                }
+                Command::Stop { keep } => return stop(this, keep),
+            }
+        }
+        if needs_review {
+            this.wake_affected();
+        }
+        let accept_us = acceptor.accept(this);
+        due_us = this.run().min(accept_us);
+    }
 }
 
-async fn run(
-    context: Arc<Context>,
-    mut commands: mpsc::UnboundedReceiver<Command>,
-    mut kept: mpsc::UnboundedReceiver<KeptConnection>,
-) -> Vec<KeptConnection> {
-    let mut tasks = JoinSet::new();
-    let mut accepting: BTreeMap<Listening, (Arc<TcpListener>, AbortHandle)> = BTreeMap::new();
-    let order = loop {
-        let command = tokio::select! {
-            command = commands.recv() => command,
-            Some(_) = tasks.join_next() => continue,
-        };
-        match command {
-            Some(Command::Listen(listeners)) => {
-                let removed = accepting.extract_if(.., |key, (old, _)| {
-                    !listeners.get(key).is_some_and(|new| Arc::ptr_eq(old, new))
-                });
-                removed.for_each(|(_, (_, task))| task.abort());
-                for (key, listener) in listeners {
-                    accepting.entry(key).or_insert_with(|| {
-                        let (context, socket) = (Arc::clone(&context), Arc::clone(&listener));
-                        let task = async move {
-                            let serve = |accepted| context.distribute(accepted);
-                            accept_all(&context.shared, (key, socket), serve).await;
-                        };
-                        (listener, tasks.spawn(task))
-                    });
-                }
-            }
-            Some(Command::Serve(accepted, entry)) => context.serve(*accepted, entry),
-            Some(Command::Resume(connection)) => match connection.resume() {
-                Ok(connection) => {
-                    // It continues even if the proxy has used its share of the file descriptors.
-                    let permit = context.shared.take_permit();
-                    context.spawn(connection, context.registry.register(permit));
-                }
-                Err(error) => warn!(%error, "cannot continue a connection of the previous agent"),
-            },
-            Some(Command::ResetStale) => context.registry.reset_stale(),
-            Some(Command::WatchQuiet) => {
-                let orders = context.shared.quiet_orders.lock().clone();
-                context.registry.announce_quiet_orders(&orders);
-            }
-            Some(Command::Stop { keep: true }) => break Order::HandOver,
-            Some(Command::Stop { keep: false }) | None => {
-                break Order::Reset(EndKind::ResetByBalancer);
-            }
+/// It continues even if the proxy has used its share of the file descriptors.
+fn resume(connection: KeptConnection, event_loop: &mut EventLoop) {
+    match connection.resume() {
+        Ok(connection) => {
+            event_loop
+                .context
+                .mailbox
+                .connections()
+                .fetch_add(1, Ordering::Relaxed);
+            event_loop.add(connection);
         }
-    };
-    tasks.shutdown().await;
-    context.registry.order_all(order);
-    // The channel is closed when the last task has dropped its context.
-    drop(context);
-    let mut connections = Vec::new();
-    while kept.recv_many(&mut connections, usize::MAX).await > 0 {}
-    connections
+        Err(error) => warn!(%error, "cannot continue a connection of the previous agent"),
+    }
 }
 
-impl Context {
-    /// Gives a new connection to the thread with the fewest connections. If the proxy has used its
-    /// share of the file descriptors, the connection is rejected.
-    fn distribute(self: &Arc<Self>, accepted: Accepted) {
-        let Some(permit) = self.shared.take_permit() else {
-            if let Some(connection) = self.register(accepted) {
-                connection.reject(&self.shared, Reason::TableFull);
-            }
-            return;
-        };
-        let own = self.registry.count();
-        let others = self
-            .others
-            .iter()
-            .map(|other| (other.registry.count(), other));
-        match others.min_by_key(|(count, _)| *count) {
-            Some((count, other)) if count < own => {
-                // The entry is added here, so that it counts for the next connection of a burst.
-                let entry = other.registry.register(Some(permit));
-                other.send(Command::Serve(Box::new(accepted), entry));
-            }
-            _ => self.serve(accepted, self.registry.register(Some(permit))),
-        }
-    }
-
-    fn serve(self: &Arc<Self>, accepted: Accepted, entry: Registration) {
-        if let Some(connection) = self.register(accepted) {
-            self.spawn(connection, entry);
-        }
-    }
-
-    /// Registers the socket with the runtime of this thread.
-    fn register(&self, accepted: Accepted) -> Option<Connection> {
-        let Ok(client) = TcpStream::from_std(accepted.socket.into()) else {
-            let listen = accepted.request.listen;
-            self.shared.policy.count_at(listen, Reason::TableFull);
-            return None;
-        };
-        Some(Connection {
-            client,
-            request: accepted.request,
-            needs_header: accepted.needs_header,
-            is_counted: accepted.is_counted,
-            accepted_us: accepted.accepted_us,
-            server: None,
-            to_server: Stream::default(),
-            to_client: Stream::default(),
-        })
-    }
-
-    /// Starts the task of a connection.
-    fn spawn(self: &Arc<Self>, connection: Connection, entry: Registration) {
-        let context = Arc::clone(self);
-        tokio::spawn(async move {
-            if let Some(connection) = connection.run(&context.shared, entry).await {
-                match KeptConnection::keep(connection) {
-                    Ok(kept) => drop(context.kept.send(kept)),
-                    Err(error) => warn!(%error, "cannot keep a connection for the next agent"),
-                }
-            }
-        });
-    }
+fn stop(event_loop: &mut EventLoop, keep: bool) -> Vec<KeptConnection> {
+    let unread = event_loop.context.mailbox.0.commands.lock().take();
+    drop(unread);
+    let kept = event_loop.stop(keep).into_iter().map(KeptConnection::keep);
+    let log = |error: &io::Error| warn!(%error, "cannot keep a connection for the next agent");
+    kept.filter_map(|result| result.inspect_err(log).ok())
+        .collect()
 }
