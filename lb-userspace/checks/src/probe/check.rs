@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -34,6 +35,10 @@ pub struct CheckSettings {
     role: Option<RoleCheck>,
     identity: Option<IdentityCheck>,
     max_timer_delay: Duration,
+    /// True if a leader was asked for the replicas' path. That happens once, in case it hangs.
+    pub(super) has_asked_leader: AtomicBool,
+    /// True if it has failed that path.
+    pub(super) paths_exclude: AtomicBool,
 }
 
 impl CheckSettings {
@@ -44,6 +49,8 @@ impl CheckSettings {
             role: pool.role.clone(),
             identity: pool.identity.clone(),
             max_timer_delay: MAX_TIMER_DELAY,
+            has_asked_leader: AtomicBool::new(false),
+            paths_exclude: AtomicBool::new(false),
         }
     }
 
@@ -79,6 +86,7 @@ pub struct Check {
     database: Option<Arc<Database>>,
     /// The connection of an HTTP check, if it may stay open between checks.
     kept: Option<Arc<KeptConnection>>,
+    last_role: Option<Role>,
     settings: Arc<CheckSettings>,
 }
 
@@ -94,6 +102,7 @@ pub struct Findings {
     pub http_status: Option<u16>,
     pub identity: Identity,
     is_last_resort: bool,
+    last_role: Option<Role>,
     settings: Option<Arc<CheckSettings>>,
 }
 
@@ -112,6 +121,11 @@ impl Findings {
         }
         let last_resort = settings.check.last_resort.as_ref();
         self.is_last_resort = last_resort.is_some_and(|condition| condition.matches(answer));
+    }
+
+    /// Returns the role that the last check has found, unless something suggests a change.
+    pub fn last_role(&self) -> Option<(Role, Arc<CheckSettings>)> {
+        self.last_role.zip(self.settings.clone())
     }
 
     pub fn needs_identity(&self) -> bool {
@@ -143,6 +157,7 @@ impl Check {
         Self {
             database: Database::new(&settings.check, &peer).map(Arc::new),
             kept: None,
+            last_role: None,
             server: peer,
             service_address: has_check_address.then_some(server.address),
             settings: Arc::clone(settings),
@@ -156,6 +171,11 @@ impl Check {
         } else if matches!(self.settings.check.kind, CheckKind::Http { .. }) {
             self.kept.get_or_insert_default();
         }
+    }
+
+    /// Notes the role that the last check has found.
+    pub fn expect(&mut self, role: Role) {
+        self.last_role = Some(role);
     }
 
     /// Returns the connection to the server, if it is a database.
@@ -177,6 +197,7 @@ impl Check {
     pub fn no_findings(&self) -> Findings {
         Findings {
             settings: Some(Arc::clone(&self.settings)),
+            last_role: self.last_role,
             ..Findings::default()
         }
     }
@@ -452,7 +473,7 @@ impl Check {
             kind @ CheckKind::Http { .. } => {
                 let mut session = Session::new(&self.server, stream, answer_start);
                 if !usage.is_first() {
-                    session.mark_as_reused(self.settings.check.timeout);
+                    session.mark_as_reused();
                 }
                 let interval = self.settings.check.interval;
                 if (self.kept.as_ref()).is_some_and(|kept| kept.is_wanted(usage, interval)) {
@@ -461,7 +482,7 @@ impl Check {
                 let settings = (kind, self.settings.role.as_ref());
                 let result = http_check::run(&self.server, settings, &mut session, found).await;
                 match &self.kept {
-                    Some(kept) => session.end_or_keep(kept, usage),
+                    Some(kept) => session.end_or_keep(kept, usage, self.settings.check.timeout),
                     None => session.end(),
                 }
                 result

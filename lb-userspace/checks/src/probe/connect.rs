@@ -132,14 +132,17 @@ pub async fn connect_in_time(
 /// Scripts under xinetd write line by line. Their kernel sends the next line only after the
 /// previous one was acknowledged. A delayed ACK takes 40 ms, and if the script exits without
 /// reading the request, the lines that were not sent yet are lost.
-///
-/// Errors are ignored: such a script may have answered and closed the connection already. Reading
-/// the answer returns the error if there is one.
 pub async fn send_request(stream: &mut Stream, request: &[u8]) {
+    write_request(stream, request).await;
+    let _ = stream.tcp().set_quickack(true);
+}
+
+/// Sends a request. Errors are ignored: the server may have answered and closed the connection
+/// already. Reading the answer returns the error if there is one.
+pub async fn write_request(stream: &mut Stream, request: &[u8]) {
     let _ = stream.write_all(request).await;
     // TLS may have buffered a part of the request.
     let _ = stream.flush().await;
-    let _ = stream.tcp().set_quickack(true);
 }
 
 /// Delays the last ACK of the handshake. Errors are ignored: it only saves a packet.

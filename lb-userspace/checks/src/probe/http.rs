@@ -22,7 +22,7 @@ use thiserror::Error;
 pub use token::Token;
 
 use super::close;
-use super::connect::{Purpose, send_request};
+use super::connect::{Purpose, send_request, write_request};
 use super::peer::Peer;
 use super::stream::Stream;
 use crate::credentials::explain_tls_error;
@@ -131,6 +131,8 @@ pub struct Session<'a> {
     keeps_connection: bool,
     /// True while all answers allow keeping a connection between checks.
     can_keep: bool,
+    /// True while the connection is that of an earlier check.
+    is_kept: bool,
 }
 
 /// An open connection without a running request.
@@ -150,17 +152,14 @@ impl<'a> Session<'a> {
             answer_start,
             keeps_connection: false,
             can_keep: true,
+            is_kept: false,
         }
     }
 
-    /// Notes that an earlier check has used the connection, so the server may be closing it, or a
-    /// firewall may have forgotten it. If a request is not acknowledged within half of the check's
-    /// `timeout`, it is repeated on a new connection. The kernel of a slow server acknowledges it.
-    pub fn mark_as_reused(&mut self, timeout: Duration) {
+    /// Notes that an earlier check has used the connection, so the server may be closing it.
+    pub fn mark_as_reused(&mut self) {
         if let Some(connection) = &mut self.connection {
-            connection.is_reused = true;
-            let milliseconds = u32::try_from(timeout.as_millis() / 2).unwrap_or_default();
-            let _ = set_tcp_user_timeout(connection.stream.tcp(), milliseconds);
+            (connection.is_reused, self.is_kept) = (true, true);
         }
     }
 
@@ -177,9 +176,16 @@ impl<'a> Session<'a> {
     }
 
     /// Same as [`Self::end`], but leaves the connection to `kept` if the server allows that.
-    pub fn end_or_keep(mut self, kept: &KeptConnection, usage: Usage) {
+    ///
+    /// A firewall may forget that connection. So a request that is not acknowledged within half of the
+    /// check's `timeout` is repeated on a new one. The kernel of a slow server acknowledges it.
+    pub fn end_or_keep(mut self, kept: &KeptConnection, usage: Usage, timeout: Duration) {
         if self.can_keep {
             let connection = self.connection.take_if(|_| self.keeps_connection);
+            if let Some(new) = connection.as_ref().filter(|_| !self.is_kept) {
+                let milliseconds = u32::try_from(timeout.as_millis() / 2).unwrap_or_default();
+                let _ = set_tcp_user_timeout(new.stream.tcp(), milliseconds);
+            }
             kept.keep(connection.map(|connection| (connection.stream, usage)));
         } else {
             kept.forget();
@@ -220,7 +226,9 @@ impl<'a> Session<'a> {
                 answer => return answer,
             }
         }
-        let stream = self.peer.connect(Purpose::Request).await;
+        self.is_kept = false;
+        // Boxed, because this future is large and most requests do not need it.
+        let stream = Box::pin(self.peer.connect(Purpose::Request)).await;
         self.send_on(stream.map_err(RequestError::Connect)?, check_request)
             .await
     }
@@ -235,11 +243,15 @@ impl<'a> Session<'a> {
             .build_request(check_request)
             .await
             .map_err(RequestError::Connect)?;
-        send_request(&mut stream, &request).await;
+        match self.is_kept {
+            // Its server is no script, so the ACK of the answer can wait.
+            true => write_request(&mut stream, &request).await,
+            false => send_request(&mut stream, &request).await,
+        }
         let mut reader = ResponseReader::start(&mut stream, self.answer_start).await?;
         let (mut head, framing) = reader.read_head(check_request.method).await?;
         self.can_keep &=
-            head.is_http_1_1 && framing != Framing::Close && kept::is_event_driven(&head.headers);
+            head.is_http_1_1 && framing != Framing::Close && kept::is_event_driven(&head);
         let (body, truncated) = reader.read_body(framing).await?;
         match !truncated && reader.is_buffer_empty() {
             true if head.keep_alive && !check_request.is_last => {
@@ -337,6 +349,7 @@ struct Head {
     /// True if the connection can be used again.
     keep_alive: bool,
     is_http_1_1: bool,
+    has_lowercase_names: bool,
 }
 
 /// Converts the header fields. Returns `None` if one is invalid.

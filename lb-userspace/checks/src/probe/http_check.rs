@@ -1,6 +1,7 @@
 //! The requests of an HTTP health check: its own path, the role, and the tests for replicas.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use hyper::StatusCode;
 use lb_config::{
@@ -136,8 +137,9 @@ fn check_page(
     (Outcome::Answered, status_text)
 }
 
-/// Determines the role by requesting the leader's path and then the replica's path. The server has
-/// the role of the first path that returns status 200 and meets its condition, if it has one.
+/// Determines the role by the two paths. The leader's path decides if a server passes both.
+///
+/// A replica saves the request for that path once the pool's leader has failed the other one.
 async fn find_role_by_path(
     peer: &Peer,
     session: &mut impl Client,
@@ -145,8 +147,43 @@ async fn find_role_by_path(
     (leader, replica): (&RolePage, &RolePage),
     found: &mut Findings,
 ) -> Result<CheckResult, RequestError> {
+    let pages = [(leader, Role::Leader), (replica, Role::Replica)];
+    match found.last_role() {
+        Some((Role::Replica, pool)) if pool.paths_exclude.load(Relaxed) => {
+            let status = found.http_status;
+            let result = find_first_role(peer, session, check, &pages[1..], found).await?;
+            if result.0.passed() {
+                return Ok(result);
+            }
+            found.http_status = status;
+        }
+        // The last check and this one show that the server has led at the time of this request.
+        Some((Role::Leader, pool)) if !pool.has_asked_leader.swap(true, Relaxed) => {
+            let passes = passes(session, replica).await;
+            let result = find_first_role(peer, session, check, &pages, found).await?;
+            let leads = found
+                .role
+                .as_ref()
+                .is_some_and(|it| it.role == Role::Leader);
+            pool.paths_exclude
+                .store(leads && matches!(passes, Ok(false)), Relaxed);
+            return Ok(result);
+        }
+        _ => {}
+    }
+    find_first_role(peer, session, check, &pages, found).await
+}
+
+/// Requests the `pages` until one returns status 200 and meets its condition, if it has one.
+async fn find_first_role(
+    peer: &Peer,
+    session: &mut impl Client,
+    check: &RoleCheck,
+    pages: &[(&RolePage, Role)],
+    found: &mut Findings,
+) -> Result<CheckResult, RequestError> {
     let (mut failure_details, mut first_status) = (Vec::new(), None);
-    for (page, page_role) in [(leader, Role::Leader), (replica, Role::Replica)] {
+    for &(page, page_role) in pages {
         let RolePage {
             path,
             condition: required_condition,
@@ -239,19 +276,21 @@ async fn add_passed_pages(
     report: &mut RoleReport,
 ) -> Result<(), RequestError> {
     for test in &check.replica_tests {
-        let ReplicaTest::Page(RolePage { path, condition }) = &**test else {
-            continue;
-        };
-        let request = Request {
-            is_last: false,
-            ..Request::get(path)
-        };
-        let answer = session.send(request).await?;
-        let matches =
-            |condition: &Condition| condition.matches(&ParsedResponse::parse(&answer.body));
-        if answer.status == StatusCode::OK && condition.as_ref().is_none_or(matches) {
+        if let ReplicaTest::Page(page) = &**test
+            && passes(session, page).await?
+        {
             report.passed_tests.push(Arc::clone(test));
         }
     }
     Ok(())
+}
+
+async fn passes(session: &mut impl Client, page: &RolePage) -> Result<bool, RequestError> {
+    let request = Request {
+        is_last: false,
+        ..Request::get(&page.path)
+    };
+    let answer = session.send(request).await?;
+    let matches = |condition: &Condition| condition.matches(&ParsedResponse::parse(&answer.body));
+    Ok(answer.status == StatusCode::OK && page.condition.as_ref().is_none_or(matches))
 }

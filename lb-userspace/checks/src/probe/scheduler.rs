@@ -36,6 +36,9 @@ const MIN_CHECK_TIME: Duration = Duration::from_millis(100);
 /// Time until the next attempt to start a check if no running one can be aborted.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
+/// While more servers than this have no result, a first result does not wake the agent.
+const UNCHECKED_MAX: usize = 16;
+
 /// ID of a server's checks. IDs are never used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CheckId(u64);
@@ -185,6 +188,8 @@ struct Runner {
     open_connections: usize,
     /// The part of `open_connections` that is reserved for protected checks.
     protected_connections: usize,
+    /// The number of servers without a result.
+    unchecked: usize,
     /// True if the warning about the limit was logged.
     has_warned: bool,
     reports: Arc<Reports>,
@@ -201,12 +206,17 @@ impl Runner {
 
     /// Runs the checks until the sender of the commands is dropped.
     async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Command>) {
-        let mut timer = Box::pin(sleep_until(Instant::now()));
+        let [mut timer, mut later] = [(); 2].map(|()| Box::pin(sleep_until(Instant::now())));
         loop {
-            if let Some((&due, _)) = self.waiting.first_key_value()
-                && timer.deadline() != due
+            // tokio wakes its own thread with a system call for each timer that is earlier than all
+            // others. While the tick after the next one is set, too, no timeout of a check is.
+            for (timer, &due) in [&mut timer, &mut later]
+                .into_iter()
+                .zip(self.waiting.keys())
             {
-                timer.as_mut().reset(due);
+                if timer.deadline() != due {
+                    timer.as_mut().reset(due);
+                }
             }
             tokio::select! {
                 () = &mut timer, if !self.waiting.is_empty() => self.start_due(Instant::now()),
@@ -244,7 +254,12 @@ impl Runner {
         // A check is requested after a client has failed, so it must test a new connection.
         let may_keep = has_room && !checked_server.schedule.is_urgent();
         checked_server.check.allow_keeping(may_keep);
-        let check = checked_server.check.clone();
+        let mut check = checked_server.check.clone();
+        if let Some((_, Some(report))) = &checked_server.last_result
+            && !checked_server.schedule.is_urgent()
+        {
+            check.expect(report.role);
+        }
         let connections = check.connections();
         // The last quarter of the connections is for the leader decision.
         let max_connections = match check.finds_role() {
@@ -343,6 +358,7 @@ impl Runner {
                 ..
             }
         );
+        let is_first = checked_server.last_result.is_none();
         let is_unchanged = checked_server.record_result(&report);
         let is_new = !is_unchanged || was_requested || checked_server.schedule.is_urgent();
         checked_server.schedule.end(Instant::now());
@@ -353,7 +369,10 @@ impl Runner {
             server,
             report,
         };
-        match is_new {
+        // Each plan takes time for every service. So the agent reads the first results of a large
+        // file at its ticks, and the cost of a start grows linearly.
+        self.unchecked -= usize::from(is_first);
+        match is_new && !(is_first && self.unchecked > UNCHECKED_MAX) {
             true => self.reports.push_and_notify(report),
             false => self.reports.push(report),
         }
@@ -363,6 +382,7 @@ impl Runner {
         match command {
             Command::Add(id, checked_server) => {
                 self.servers.insert(id, *checked_server);
+                self.unchecked += 1;
                 self.schedule_next(id);
             }
             Command::Remove(ids, done) => {
@@ -393,7 +413,8 @@ impl Runner {
             }
             None => {}
         }
-        self.servers.remove(&id);
+        let removed = self.servers.remove(&id);
+        self.unchecked -= usize::from(removed.is_some_and(|it| it.last_result.is_none()));
     }
 
     fn reschedule(&mut self, id: CheckId, change: impl FnOnce(&mut Schedule)) {

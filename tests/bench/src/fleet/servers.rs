@@ -154,8 +154,8 @@ fn answer(mut stream: &TcpStream, is_leader: bool) -> bool {
         Err(error) => return error.kind() == ErrorKind::WouldBlock,
     };
     let response = match request.starts_with("GET /primary ") == is_leader {
-        true => "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",
-        false => "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n",
+        true => "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n",
+        false => "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n",
     };
     let is_last = request.contains(" HTTP/1.0\r\n") || request.contains("Connection: close");
     stream.write_all(response.as_bytes()).is_ok() && !is_last

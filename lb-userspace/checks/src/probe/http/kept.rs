@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use hyper::HeaderMap;
 use hyper::header::{DATE, SERVER};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use super::Head;
 use crate::probe::close;
 use crate::probe::stream::Stream;
 
@@ -23,19 +23,19 @@ const AGE_MAX: Duration = Duration::from_millis(4500);
 /// Starts of the header `Server` of programs that need no thread for an idle connection.
 const EVENT_DRIVEN: [&str; 4] = ["caddy", "cowboy", "envoy", "nginx"];
 
-/// Returns true if an idle connection costs the server with these `headers` no thread. Python's
+/// Returns true if an idle connection costs the server of this `head` no thread. Python's
 /// `http.server`, for example, would answer no other client meanwhile. Such servers name themselves
-/// by default. The HTTP libraries of Go, Rust and Node.js only send `Date`, and a script sends neither.
-pub(super) fn is_event_driven(headers: &HeaderMap) -> bool {
-    headers
-        .get(SERVER)
-        .map_or(headers.contains_key(DATE), |name| {
-            let start = |known: &str| name.as_bytes().get(..known.len());
-            let is_known = |known: &&str| {
-                start(known).is_some_and(|start| start.eq_ignore_ascii_case(known.as_bytes()))
-            };
-            EVENT_DRIVEN.iter().any(is_known)
-        })
+/// by default. The HTTP libraries of Go, Rust and Node.js only send `Date`, and HAProxy writes the names
+/// as in HTTP/2. A script does none of this.
+pub(super) fn is_event_driven(head: &Head) -> bool {
+    let is_library = head.has_lowercase_names || head.headers.contains_key(DATE);
+    head.headers.get(SERVER).map_or(is_library, |name| {
+        let start = |known: &str| name.as_bytes().get(..known.len());
+        let is_known = |known: &&str| {
+            start(known).is_some_and(|start| start.eq_ignore_ascii_case(known.as_bytes()))
+        };
+        EVENT_DRIVEN.iter().any(is_known)
+    })
 }
 
 /// How long a connection has been used.

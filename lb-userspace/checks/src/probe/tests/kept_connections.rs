@@ -47,6 +47,8 @@ async fn connections_of_checks(answer: fn(usize) -> &'static str) -> Vec<usize> 
 async fn a_connection_serves_five_checks_and_none_after_a_failure() {
     let used = connections_of_checks(|_| PLAIN).await;
     assert_eq!(used, [0, 1, 1, 1, 1, 1, 2, 2]);
+    let used = connections_of_checks(|_| "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
+    assert_eq!(used, [0, 1, 1, 1, 1, 1, 2, 2]);
     let used = connections_of_checks(|check| match check {
         2 => "HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n",
         _ => "HTTP/1.1 200 OK\r\nServer: nginx/1.22\r\nContent-Length: 0\r\n\r\n",

@@ -7,6 +7,7 @@ mod connection_handling;
 mod content;
 mod databases;
 mod kept_connections;
+mod last_role;
 mod many_servers;
 mod messages;
 mod secrets;
