@@ -56,6 +56,9 @@ use crate::tables::plan::plan;
 /// Maximum work that one plan spends on slot tables. It only counts services in which nothing but
 /// the usable servers or their weights has changed. Copying a slot table costs one unit.
 const TABLE_WORK_PER_PLAN: usize = 32;
+/// A plan also takes time for every unchanged service. So it may spend at least one unit for this many
+/// services, which limits the number of plans.
+const SERVICES_PER_WORK: usize = 16;
 /// The work to compute a slot table, which takes about a millisecond. If the previous service in
 /// the plan needs an equal table, that table is copied instead, which costs one unit.
 const NEW_TABLE_WORK: usize = 4;
@@ -620,13 +623,14 @@ impl Agent {
         let services = config.services.values().enumerate();
         let services = services.clone().skip(start).chain(services.take(start));
         let (mut specs, mut left_out, mut work) = (Vec::new(), Vec::new(), 0);
+        let work_max = TABLE_WORK_PER_PLAN.max(config.services.len() / SERVICES_PER_WORK);
         for (index, service) in services {
             let was_deferred = deferred.contains(&service.name);
             let previous = self.specs.get(&service.listen);
             if !was_deferred && previous.is_some() && !changed_pools.contains(&service.pool) {
                 continue;
             }
-            let is_full = work >= TABLE_WORK_PER_PLAN;
+            let is_full = work >= work_max;
             if was_deferred && is_full {
                 left_out.push((index, service.name.clone()));
                 continue;

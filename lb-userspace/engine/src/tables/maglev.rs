@@ -18,30 +18,34 @@ pub const SLOTS: usize = MAGLEV_ENTRIES as usize;
 
 const M: u64 = MAGLEV_ENTRIES as u64;
 
-/// Permutation of the slots for one member: the cubes of `next`, `next + step`, …, each
-/// multiplied by `factor`, plus `offset`.
-struct Permutation {
-    next: u64,
-    step: u64,
-    factor: u64,
-    offset: u64,
-}
+/// Permutation of the slots for one member: the cubes of `first`, `first + step`, …, each
+/// multiplied by `factor`, plus `offset`. It holds the next slot and its three differences, because
+/// adding those is faster than multiplying.
+struct Permutation([u32; 4]);
 
 impl Permutation {
     fn new(key: &[u8]) -> Self {
-        let (first, second) = digest(key);
-        Self {
-            next: (first >> 32) % M,
-            step: (first & 0xffff_ffff) % (M - 1) + 1,
-            factor: (second >> 32) % (M - 1) + 1,
-            offset: (second & 0xffff_ffff) % M,
+        let (high, low) = digest(key);
+        let (first, step) = ((high >> 32) % M, (high & 0xffff_ffff) % (M - 1) + 1);
+        let (factor, offset) = ((low >> 32) % (M - 1) + 1, (low & 0xffff_ffff) % M);
+        let slot = |index: u64| (((first + index * step) % M).pow(3) % M * factor + offset) % M;
+        let mut values = [0, 1, 2, 3].map(slot);
+        for (from, to) in [(2, 3), (1, 2), (0, 1), (2, 3), (1, 2), (2, 3)] {
+            values[to] = (values[to] + M - values[from]) % M;
         }
+        Self(values.map(|value| value as u32))
     }
 
     fn next_slot(&mut self) -> usize {
-        let cube = self.next * self.next % M * self.next % M;
-        self.next = (self.next + self.step) % M;
-        ((cube * self.factor + self.offset) % M) as usize
+        let add = |a: u32, b: u32| (a + b).min((a + b).wrapping_sub(MAGLEV_ENTRIES));
+        let [slot, first, second, third] = self.0;
+        self.0 = [
+            add(slot, first),
+            add(first, second),
+            add(second, third),
+            third,
+        ];
+        slot as usize
     }
 }
 
@@ -84,20 +88,21 @@ pub fn fill<K: AsRef<[u8]>>(members: &[(K, u32)]) -> Vec<usize> {
     let weights: Vec<u32> = members.iter().map(|&(_, weight)| weight).collect();
     let keys = members.iter().map(|(key, _)| key.as_ref());
     let mut permutations: Vec<Permutation> = keys.map(Permutation::new).collect();
-    let mut table: Vec<Option<usize>> = vec![None; SLOTS];
+    // The search only reads these flags, which fit into the CPU's cache.
+    let (mut table, mut is_taken) = (vec![0; SLOTS], vec![false; SLOTS]);
     for member in turns(&weights).take(SLOTS) {
         let permutation = &mut permutations[member];
         // There is always a free slot: the permutation visits all slots, and there are only as many
         // turns as slots.
         let slot = loop {
             let slot = permutation.next_slot();
-            if table[slot].is_none() {
+            if !is_taken[slot] {
                 break slot;
             }
         };
-        table[slot] = Some(member);
+        (table[slot], is_taken[slot]) = (member, true);
     }
-    table.into_iter().flatten().collect()
+    table
 }
 
 /// Returns two 64-bit hashes that never change. FNV-1a alone gives similar hashes for keys that

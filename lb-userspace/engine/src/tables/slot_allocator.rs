@@ -21,6 +21,8 @@ pub struct SlotAllocator {
     allocated: BTreeMap<u32, u32>,
     /// Idle half for each half in use.
     idle: BTreeMap<u32, u32>,
+    /// For each length, the slot before which no such range is free.
+    searched: BTreeMap<u32, u32>,
 }
 
 impl SlotAllocator {
@@ -39,6 +41,7 @@ impl SlotAllocator {
                 .map(|(&first, slots)| (first, first.saturating_add(length(slots))))
                 .collect(),
             idle: BTreeMap::new(),
+            searched: BTreeMap::new(),
         };
         for (&listen, service) in &installed.services {
             let length = length(installed.range_of(listen));
@@ -81,7 +84,7 @@ impl SlotAllocator {
 
     /// Allocates the first free range with this length and alignment.
     fn allocate(&mut self, length: u32) -> Option<u32> {
-        let mut first: u32 = 0;
+        let mut first = self.searched.get(&length).copied().unwrap_or(0);
         loop {
             let end = first.checked_add(length)?;
             if end > self.capacity {
@@ -89,6 +92,7 @@ impl SlotAllocator {
             }
             let Some(blocked_until) = self.overlap(first, end) else {
                 self.allocated.insert(first, end);
+                self.searched.insert(length, end);
                 return Some(first);
             };
             first = blocked_until.checked_next_multiple_of(length)?;
