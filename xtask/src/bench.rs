@@ -10,7 +10,7 @@ use lb_toolchain::{output_of, which};
 use crate::build::{BENCH_PACKAGES, Binaries, Profile};
 use crate::step::{exec, run as run_command, step};
 use crate::workspace::Workspace;
-use crate::{pool_clients, released, setup};
+use crate::{new_haproxy, pool_clients, released, setup};
 
 /// The options of the benchmark program. xtask includes that program's source file, so that it can
 /// reject invalid options before it builds anything.
@@ -18,7 +18,7 @@ use crate::{pool_clients, released, setup};
 mod options;
 
 pub use options::Options;
-use options::{Bench, POOL_CLIENTS};
+use options::{Bench, NEW_HAPROXY, POOL_CLIENTS};
 
 /// The Debian packages that `--patroni` needs in addition to those of the other comparisons.
 const PATRONI_PACKAGES: [&str; 4] = ["patroni", "python3-etcd", "postgresql", "vip-manager"];
@@ -50,10 +50,11 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if options.patroni.is_some() {
         install_packages(&PATRONI_PACKAGES)?;
     }
+    let out = workspace.output_directory("bench");
     if options.benches().contains(&Bench::Databases) {
         install_packages(&DATABASE_PACKAGES)?;
+        new_haproxy::prepare(&out.join(NEW_HAPROXY));
     }
-    let out = workspace.output_directory("bench");
     if options.pools.is_some() {
         install_packages(&pool_clients::debian_packages())?;
         pool_clients::install(workspace, &out.join(POOL_CLIENTS))?;

@@ -24,6 +24,7 @@ mod man_page;
 #[cfg(test)]
 mod manual_tests;
 mod monitoring;
+mod new_haproxy;
 mod package;
 mod packages;
 mod pool_clients;

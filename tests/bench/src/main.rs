@@ -45,7 +45,7 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
             (builds, katran) => realistic::run(effort, builds, katran),
         },
         Bench::E2e => e2e::run(effort, &options.ways, &options.loads, &options.builds),
-        Bench::Databases => databases::run(effort),
+        Bench::Databases => databases::run(effort, &cli.out),
         Bench::Fleet => fleet::run(effort),
         Bench::Scale => scale::run(effort),
         Bench::Large => large::run(effort),
@@ -204,9 +204,9 @@ impl Figure {
             }
             Bench::Micro => return None,
             Bench::E2e => (name.clone(), format!("{name}, {unit}"), plot::Label::Path),
-            Bench::Databases if unit != databases::RATE_UNIT => return None,
+            Bench::Databases if !name.ends_with(databases::ADDED) => return None,
             Bench::Databases => {
-                let title = format!("{name}: requests per second, and the ratio to HAProxy");
+                let title = format!("{name}, in µs, and the ratio to HAProxy");
                 (name.clone(), title, plot::Label::Path)
             }
             Bench::Scale => {

@@ -62,6 +62,9 @@ pub struct Options {
 /// The directory with the clients of `--pools`, in the directory of the results.
 pub const POOL_CLIENTS: &str = "pool-clients";
 
+/// HAProxy 3, in the same directory.
+pub const NEW_HAPROXY: &str = "haproxy3";
+
 impl Options {
     /// Returns the selected benchmarks.
     pub fn benches(&self) -> &[Bench] {
@@ -123,7 +126,7 @@ pub enum Bench {
     Micro,
     /// Connections, requests and bytes per second: direct, lb, nftables, HAProxy, nginx.
     E2e,
-    /// Rate and 99th percentile of pgbench and redis-benchmark: direct, lb, HAProxy, PgBouncer.
+    /// Latency at fixed rates, and the highest rate, of PostgreSQL and Redis: direct, lb, HAProxy, PgBouncer.
     Databases,
     /// A thousand clusters: idle cost beside HAProxy, and the loss of 300 leaders at once.
     Fleet,

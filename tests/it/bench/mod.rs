@@ -344,11 +344,19 @@ fn bench_databases_measures_rate_and_latency_on_every_path() {
     if !has_requirements(&["haproxy", "pgbench", "pgbouncer", "redis-benchmark"]) {
         return;
     }
-    let rows = databases::run(Effort::Smoke).expect("the benchmark runs");
-    let row_keys = check_rows("databases", &rows, |_| false);
-    assert_eq!(row_keys.len(), 2 * (7 + 6 + 6));
-    assert!(row_keys.contains(&row_key("pgbench -S, 16 clients: p99", "PgBouncer", "ms")));
-    assert!(row_keys.contains(&row_key("Redis GET, 1 client", "lb, firewall", "1/s")));
+    let out = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let rows = databases::run(Effort::Smoke, out).expect("the benchmark runs");
+    let row_keys = check_rows("databases", &rows, |row| {
+        row.name.ends_with(databases::ADDED)
+    });
+    let (postgresql, redis) = (7, 6);
+    let at_fixed_rate = |paths: usize| 4 * paths - 2;
+    assert_eq!(
+        row_keys.len(),
+        2 * at_fixed_rate(postgresql) + at_fixed_rate(redis) + postgresql + redis
+    );
+    assert!(row_keys.contains(&row_key("pgbench -S, 2,000/s: p99", "PgBouncer", "µs")));
+    assert!(row_keys.contains(&row_key("Redis GET, 50 clients", "lb, no firewall", "1/s")));
 }
 
 #[test]

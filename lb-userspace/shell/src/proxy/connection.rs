@@ -290,9 +290,7 @@ impl Connection {
         let server = server.filter(|server| server.handshake.is_some());
         let state = server.as_ref().map(|server| &server.lease.assignment.state);
         match (end, state) {
-            (EndKind::ServerReset, Some(state)) => {
-                _ = state.resets.fetch_add(1, Ordering::Relaxed)
-            }
+            (EndKind::ServerReset, Some(state)) => _ = state.resets.fetch_add(1, Ordering::Relaxed),
             (EndKind::ResetByBalancer, Some(state)) => {
                 _ = state.cut_off.fetch_add(1, Ordering::Relaxed)
             }

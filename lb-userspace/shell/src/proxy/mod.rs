@@ -356,8 +356,8 @@ impl Proxy {
             worker.send(Command::Quiet(orders.clone()));
         }
         let mut messengers = JoinSet::new();
-        for order in orders.values().cloned() {
-            let shared = Arc::clone(&self.shared);
+        for order in orders.values() {
+            let (order, shared) = (order.clone(), Arc::clone(&self.shared));
             messengers.spawn(async move {
                 while order.remaining() > 0 {
                     let answered = order.next_answer();

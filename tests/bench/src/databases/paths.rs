@@ -1,4 +1,5 @@
-//! The lab of `databases`: a node with PostgreSQL and Redis, and four hosts with balancers.
+//! The lab of `databases`: a node with PostgreSQL and Redis, and four hosts with balancers. All but
+//! one have a firewall.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,12 +14,15 @@ use lb_lab::wait::wait_until;
 
 use super::loads::run_client;
 use crate::peers::START_TIMEOUT;
+use crate::scale::cpu_seconds;
 
 /// The number of the host with HAProxy and PgBouncer.
 const PEERS_HOST: usize = 4;
 const PGBOUNCER_PORT: u16 = 6432;
 /// The second HAProxy adds this to the ports.
 const CONTROL_OFFSET: u16 = 10_000;
+/// The same for HAProxy 3.
+const NEW_OFFSET: u16 = 20_000;
 
 /// A server. The value is its port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,22 +38,24 @@ const PORTS: [u16; 2] = [Database::Postgresql as u16, Database::Redis as u16];
 pub(super) enum Path {
     Direct,
     Lb,
-    LbWithFirewall,
+    LbWithoutFirewall,
     LbProxy,
     Haproxy,
     /// A second HAProxy. Its difference to the first is the error of the method.
     HaproxyControl,
+    NewHaproxy,
     Pgbouncer,
 }
 
 impl Path {
-    pub(super) const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Direct,
         Self::Lb,
-        Self::LbWithFirewall,
+        Self::LbWithoutFirewall,
         Self::LbProxy,
         Self::Haproxy,
         Self::HaproxyControl,
+        Self::NewHaproxy,
         Self::Pgbouncer,
     ];
 
@@ -57,10 +63,11 @@ impl Path {
         match self {
             Self::Direct => "direct",
             Self::Lb => "lb",
-            Self::LbWithFirewall => "lb, firewall",
+            Self::LbWithoutFirewall => "lb, no firewall",
             Self::LbProxy => "lb proxy",
             Self::Haproxy => "HAProxy",
             Self::HaproxyControl => "HAProxy, control",
+            Self::NewHaproxy => "HAProxy 3",
             Self::Pgbouncer => "PgBouncer",
         }
     }
@@ -71,10 +78,11 @@ impl Path {
         let (host, port) = match self {
             Self::Direct => return Some((address::node(1), port).into()),
             Self::Lb => (1, port),
-            Self::LbWithFirewall => (2, port),
+            Self::LbWithoutFirewall => (2, port),
             Self::LbProxy => (3, port),
             Self::Haproxy => (PEERS_HOST, port),
             Self::HaproxyControl => (PEERS_HOST, port + CONTROL_OFFSET),
+            Self::NewHaproxy => (PEERS_HOST, port + NEW_OFFSET),
             Self::Pgbouncer if database == Database::Postgresql => (PEERS_HOST, PGBOUNCER_PORT),
             Self::Pgbouncer => return None,
         };
@@ -84,40 +92,98 @@ impl Path {
 
 /// The running servers and balancers. The fields are dropped in this order.
 pub(super) struct Hosts {
-    _balancers: Vec<Balancer>,
-    _processes: Vec<Process>,
+    balancers: Vec<(Path, Balancer)>,
+    /// The servers count as the direct path.
+    processes: Vec<(Path, Process)>,
     pub(super) lab: Lab,
 }
 
 impl Hosts {
     /// Starts everything, and waits until all paths work.
-    pub(super) fn start() -> Result<Self> {
+    pub(super) fn start(new_haproxy: Option<&FilePath>) -> Result<Self> {
         let spec = crate::benchmark_spec(1).balancers(PEERS_HOST);
         let lab = Lab::new(&spec.without_peer_program())?;
         let (node, peers) = (lab.node(1), &lab.balancers()[PEERS_HOST - 1]);
         let mut redis = Command::new("redis-server");
         redis.args(["--protected-mode", "no", "--save", ""]);
-        let processes = vec![
-            start_postgresql(&lab)?,
-            node.spawn(redis, &lab.run_directory().join("redis.log"))?,
-            start_haproxy(&lab, peers, 0)?,
-            start_haproxy(&lab, peers, CONTROL_OFFSET)?,
-            start_pgbouncer(&lab, peers)?,
+        let haproxy = |program: &FilePath, offset| start_haproxy(&lab, peers, program, offset);
+        let mut processes = vec![
+            (Path::Direct, start_postgresql(&lab)?),
+            (
+                Path::Direct,
+                node.spawn(redis, &lab.run_directory().join("redis.log"))?,
+            ),
+            (Path::Haproxy, haproxy("haproxy".as_ref(), 0)?),
+            (
+                Path::HaproxyControl,
+                haproxy("haproxy".as_ref(), CONTROL_OFFSET)?,
+            ),
+            (Path::Pgbouncer, start_pgbouncer(&lab, peers)?),
         ];
-        firewall::deny_by_default(&lab.balancers()[1])?;
+        if let Some(program) = new_haproxy {
+            processes.push((Path::NewHaproxy, haproxy(program, NEW_OFFSET)?));
+        }
+        for host in [1, 3, PEERS_HOST] {
+            firewall::deny_by_default(&lab.balancers()[host - 1])?;
+        }
         let kernel = format!("interface = \"{NIC}\"\nhook = \"tc\"\ncgroup = \"none\"");
         let balancers = vec![
-            start_lb(&lab, 1, &format!("{kernel}\nfirewall = \"bypass\""))?,
-            start_lb(&lab, 2, &format!("{kernel}\nfirewall = \"obey\""))?,
-            start_lb(&lab, 3, "hook = \"none\"")?,
+            (
+                Path::Lb,
+                start_lb(&lab, 1, &format!("{kernel}\nfirewall = \"obey\""))?,
+            ),
+            (
+                Path::LbWithoutFirewall,
+                start_lb(&lab, 2, &format!("{kernel}\nfirewall = \"bypass\""))?,
+            ),
+            (Path::LbProxy, start_lb(&lab, 3, "hook = \"none\"")?),
         ];
-        for path in Path::ALL {
+        let hosts = Self {
+            balancers,
+            processes,
+            lab,
+        };
+        hosts.wait_until_ready()?;
+        Ok(hosts)
+    }
+
+    /// Returns the paths whose programs run.
+    pub(super) fn paths(&self) -> impl Iterator<Item = Path> {
+        Path::ALL
+            .into_iter()
+            .filter(|&path| self.pid(path).is_some())
+    }
+
+    fn pid(&self, path: Path) -> Option<u32> {
+        let balancers = self.balancers.iter().map(|(path, it)| (*path, it.pid()));
+        let processes = self
+            .processes
+            .iter()
+            .map(|(path, it)| (*path, Some(it.pid())));
+        balancers
+            .chain(processes)
+            .find(|(other, _)| *other == path)?
+            .1
+    }
+
+    /// Returns the CPU time of the process of a path.
+    pub(super) fn cpu_seconds(&self, path: Path) -> Result<f64> {
+        cpu_seconds(self.pid(path).context("the path has no process")?)
+    }
+
+    fn wait_until_ready(&self) -> Result<()> {
+        let lab = &self.lab;
+        for path in self.paths() {
             for (database, line) in [
                 (Database::Postgresql, "psql -c SELECT"),
                 (Database::Redis, "redis-cli -e"),
             ] {
-                let works = |to| wait_until(START_TIMEOUT, || run_client(&lab, line, to).is_ok());
-                let logs = || processes.iter().map(|process| process.last_lines(3));
+                let works = |to| wait_until(START_TIMEOUT, || run_client(lab, line, to).is_ok());
+                let logs = || {
+                    self.processes
+                        .iter()
+                        .map(|(_, process)| process.last_lines(3))
+                };
                 ensure!(
                     path.address(database).is_none_or(works),
                     "{} does not lead to {database:?}:\n{}",
@@ -127,12 +193,7 @@ impl Hosts {
             }
         }
         let server = (address::node(1), Database::Postgresql as u16).into();
-        run_client(&lab, "pgbench -qi", server)?;
-        Ok(Self {
-            _balancers: balancers,
-            _processes: processes,
-            lab,
-        })
+        run_client(lab, "pgbench -qi", server).map(drop)
     }
 }
 
@@ -151,7 +212,7 @@ fn start_lb(lab: &Lab, host: usize, top: &str) -> Result<Balancer> {
     Ok(balancer)
 }
 
-fn start_haproxy(lab: &Lab, host: &Namespace, offset: u16) -> Result<Process> {
+fn start_haproxy(lab: &Lab, host: &Namespace, program: &FilePath, offset: u16) -> Result<Process> {
     let node = address::node(1);
     let sections = PORTS.map(|port| {
         let listen = port + offset;
@@ -164,7 +225,7 @@ fn start_haproxy(lab: &Lab, host: &Namespace, offset: u16) -> Result<Process> {
     );
     let file = lab.run_directory().join(format!("haproxy-{offset}.cfg"));
     fs::write(&file, text)?;
-    let mut command = Command::new("haproxy");
+    let mut command = Command::new(program);
     command.arg("-db").arg("-f").arg(&file);
     host.spawn(command, &file.with_extension("log"))
 }

@@ -109,6 +109,15 @@ pub fn run(effort: Effort, words: &[String], loads: &[Load], builds: &[Build]) -
     let has_cgroup = |choice: &Choice<'_>| choice.way == Way::LbConnect;
     let cgroups = choices.iter().any(has_cgroup).then(ThreadCgroup::new);
     let cgroups = cgroups.transpose()?;
+    // The path that is created first gains up to 2 %, so that one is not measured.
+    let _spare = Path::start(
+        Choice {
+            way: Way::Rewrite,
+            build: None,
+        },
+        None,
+        &cores,
+    )?;
     let mut paths = Vec::new();
     for (index, choice) in choices.iter().enumerate() {
         let cgroups = cgroups.as_ref().filter(|_| has_cgroup(choice));
