@@ -171,7 +171,7 @@ fn if_the_queue_cannot_start_clients_are_rejected_and_lb_is_not_ready() {
     let status = balancer.lb(&["status"]).unwrap();
     let first_line = status.lines().next().unwrap();
     assert!(
-        first_line.contains("not ready: The queue does not work"),
+        first_line.ends_with("not ready") && status.contains("problem: The queue does not work"),
         "{status}"
     );
     let answer = lab.nat_client().enter(|| request_node_id(address::WRITE));
