@@ -209,6 +209,7 @@ fn missing_keys_get_the_documented_defaults() {
         (service.on_change, service.on_down),
         (ConnectionAction::Keep, None)
     );
+    assert!(config.to_string().contains("on_down = \"auto\""));
     assert_eq!(service.drain_timeout, Duration::from_secs(30));
     assert_eq!(service.idle_timeout, Duration::from_secs(350));
     assert_eq!(service.on_idle, OnIdle::Reset);

@@ -156,6 +156,25 @@ words! {
     }
 }
 
+/// The values of `on_down`, where `None` lets the cause decide.
+impl crate::word::Word for Option<ConnectionAction> {
+    const ALL: &'static [Self] = {
+        use ConnectionAction::{Drain, Keep, Move, MoveIdle, Reset};
+        &[
+            None,
+            Some(Reset),
+            Some(Drain),
+            Some(Keep),
+            Some(Move),
+            Some(MoveIdle),
+        ]
+    };
+
+    fn word(self) -> &'static str {
+        self.map_or("auto", ConnectionAction::word)
+    }
+}
+
 words! {
     /// What happens to a connection when `idle_timeout` expires.
     pub enum OnIdle {

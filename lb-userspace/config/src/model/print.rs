@@ -19,10 +19,11 @@ use toml::{Table, Value};
 use super::config::NO_CGROUP;
 use super::secrets::{HIDDEN, Secrets, hide_passwords, hide_query};
 use super::{
-    Access, Condition, Config, Header, LocalClients, LogOutput, LoggedConnections, Pattern, Pool,
-    RolePage, StatusRange, Tls,
+    Access, Condition, Config, ConnectionAction, Header, LocalClients, LogOutput,
+    LoggedConnections, Pattern, Pool, RolePage, StatusRange, Tls,
 };
 use crate::base::toml_text::{format_sections, to_table};
+use crate::word::Word as _;
 
 /// Keys with data that checks send, which may contain a password.
 const SENT_DATA: [&str; 4] = ["send", "agent_send", "post", "password"];
@@ -42,8 +43,8 @@ impl Config {
         format_sections("", &file)
     }
 
-    /// Returns the table in which a single pointer in `discover.list` is a string. The digests keep
-    /// the array, because balancers of different releases compare them.
+    /// Returns the table in which a single pointer in `discover.list` is a string, and each service
+    /// has `on_down`. The digests keep their form, because balancers of different releases compare them.
     fn to_printed_table(&self) -> Table {
         let mut file = self.to_toml_table();
         for (name, pool) in &self.pools {
@@ -51,6 +52,13 @@ impl Config {
                 && let [pointer] = discover.list.as_slice()
             {
                 file["pool"][name.as_str()]["discover"]["list"] = pointer.as_str().into();
+            }
+        }
+        let services = file.get_mut("service").and_then(Value::as_table_mut);
+        for (_, service) in services.into_iter().flatten() {
+            if let Some(keys) = service.as_table_mut() {
+                keys.entry("on_down")
+                    .or_insert(None::<ConnectionAction>.word().into());
             }
         }
         file

@@ -99,7 +99,7 @@ pub(super) fn read(
     let rules = read_rules(&mut fields);
     let accept_proxy = fields.read_list("accept_proxy", value::prefix);
     let on_change = fields.read("on_change", value::word);
-    let on_down = fields.read("on_down", value::word);
+    let on_down = fields.read("on_down", value::word).flatten();
     let drain_timeout = fields.read("drain_timeout", value::duration(DRAIN_TIMEOUT_RANGE));
     let quiet_time = fields.read("quiet_time", parse_quiet_time);
     let idle_timeout = fields.read("idle_timeout", value::duration(IDLE_TIMEOUT_RANGE));
