@@ -299,6 +299,8 @@ impl Member {
             (AdminState::Maint, _) => ServerState::Maint,
             (_, Usability::Down | Usability::Unchecked) => ServerState::Down,
             (_, Usability::Maint) => ServerState::Maint,
+            // Scripts for HAProxy wait for UP after they have enabled a server, whatever its weight.
+            (_, Usability::NoWeight) if self.server.weight == 0 => ServerState::Up,
             (_, Usability::Draining | Usability::NoWeight) => ServerState::Drain,
             (_, Usability::Up) if self.circuit.is_tripped() || self.suspicion.is_overloaded() => {
                 ServerState::Down
