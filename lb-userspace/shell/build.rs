@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 /// The manual, and the pages outside of `docs` to which it links.
-const SOURCES: [&str; 4] = [
+const SOURCES: [&str; 5] = [
     "docs",
     "raft-node/README.md",
+    "raft-node/docs",
     "tests/chaos.md",
     "tests/bench/README.md",
 ];

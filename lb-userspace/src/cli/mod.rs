@@ -116,8 +116,8 @@ enum Command {
     Drain(change::Drain),
     /// Pause a service: new connections wait until it resumes
     ///
-    /// For planned work on the leader, such as a restart. Clients repeat their first packet until
-    /// the service resumes, and are connected then. Open connections continue.
+    /// For planned work on the leader, such as a restart. The waiting clients are connected when
+    /// the service resumes. Open connections continue.
     Pause(pause::Pause),
     /// Resume a paused service
     Resume(pause::Resume),

@@ -101,7 +101,7 @@ mod variants {
         });
         let status = output(&hosts, 1, "status");
         assert!(
-            yields && status.lines().next().unwrap().contains("no answer from h0"),
+            yields && status.contains("failing\n") && status.contains("no answer from h0"),
             "{status}"
         );
         assert!(wait_until(WAIT_TIMEOUT, || hosts.balancers[0]
@@ -122,7 +122,7 @@ mod endurance {
         for index in [1, 2] {
             hosts.change_address(index, "delete");
         }
-        expect(&hosts, 0, "status", "failing: No balancer has the VIP");
+        expect(&hosts, 0, "status", "problem: No balancer has the VIP");
     }
 
     #[test]
