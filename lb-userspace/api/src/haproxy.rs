@@ -11,11 +11,11 @@ use std::fmt::Write as _;
 
 pub use admin::HaproxyAction;
 pub use commands::interpret_haproxy_command;
-use lb_config::{PoolName, ServerName, ServiceName};
+use lb_config::{PoolName, Route, ServerName, ServiceName};
 
 use super::{
-    PoolStatus, ServerState, ServerStatus, ServiceStats, ServiceStatus, Stats, Status, TargetStats,
-    printable,
+    PoolStatus, Role, ServerState, ServerStatus, ServiceStats, ServiceStatus, Stats, Status,
+    TargetStats, printable,
 };
 
 /// Columns in HAProxy's order, with their content in `lb`. Empty: not available in `lb`.
@@ -333,7 +333,7 @@ impl ServiceRows<'_> {
             targets.map(counter).sum::<u64>().to_string()
         };
         let status = match server.state {
-            ServerState::Up if !self.uses(server) => "NOLB",
+            ServerState::Up if self.has_wrong_role(server) => "NOLB",
             state => state.word(),
         };
         let flag = |condition: bool| u8::from(condition).to_string();
@@ -461,6 +461,19 @@ impl ServiceRows<'_> {
         let others = self.others.iter().flat_map(|other| &other.0.targets);
         let mut targets = self.service.targets.iter().chain(others);
         targets.any(|target| target.server == server.name)
+    }
+
+    /// Returns true if the role keeps a server out of the service. In HAProxy, a server that only stands
+    /// by is UP, and scripts wait for that.
+    fn has_wrong_role(&self, server: &ServerStatus) -> bool {
+        let stands_by = match self.service.route {
+            Route::Any => true,
+            Route::Leader | Route::LeaderFirst => false,
+            Route::Replicas | Route::ReplicasFirst => {
+                server.role == Role::Replica && (server.backup || server.weight == 0)
+            }
+        };
+        !stands_by && !self.uses(server)
     }
 
     /// Returns a counter of the service.

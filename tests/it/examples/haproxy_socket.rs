@@ -65,12 +65,10 @@ fn servers(socket: &Path) -> Vec<String> {
         .lines()
         .skip(1)
         .map(|line| Vec::from_iter(line.split(',')));
-    // HAProxy's algorithm `first` does not show in the status. A count such as `1/3` may follow it.
-    let rows = rows.filter(|row| row.len() > 18).map(|row| {
-        [row[0], row[1], row[17].split(' ').next().unwrap(), row[18]]
-            .join(" ")
-            .replace("NOLB", "UP")
-    });
+    // A count such as `1/3` may follow HAProxy's status.
+    let rows = rows
+        .filter(|row| row.len() > 18)
+        .map(|row| [row[0], row[1], row[17].split(' ').next().unwrap(), row[18]].join(" "));
     let mut rows: Vec<String> = rows.collect();
     rows.sort();
     rows

@@ -83,7 +83,7 @@ fn parse_weight(text: &str, initial: u32) -> Result<u32, &'static str> {
         .map_or((text, false), |it| (it, true));
     match (number.parse::<i64>(), is_relative) {
         _ if text.is_empty() => Err("Require <weight> or <weight%>.\n"),
-        (Err(_), _) => Err("Empty weight string empty or preceded by garbage\n"),
+        (Err(_), _) => Err("Empty weight string empty or preceded by garbage"),
         (Ok(..0), true) => Err("Relative weight must be positive.\n"),
         (Ok(percent), true) => Ok((percent.min(25_600) as u32 * initial / 100).min(WEIGHT_MAX)),
         (Ok(weight), false) => (u32::try_from(weight)
