@@ -47,6 +47,10 @@ const START_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Arguments {
     /// A haproxy.cfg, an lb.toml, or the cluster: SYSTEM://[USER@]HOST[:PORT][,HOST…]. Name several
     /// files if HAProxy has several
+    #[allow(
+        rustdoc::broken_intra_doc_links,
+        reason = "the brackets are for --help"
+    )]
     #[arg(value_name = "FILE|URL", required = true)]
     sources: Vec<PathBuf>,
     /// End after this time, for example 10m. Default: at Ctrl-C
