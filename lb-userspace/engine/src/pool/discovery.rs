@@ -1,7 +1,6 @@
 //! Requests for a cluster's list of members, and their results.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::mem::replace;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -29,19 +28,16 @@ pub struct Discovery {
     listed: Option<BTreeSet<SocketAddr>>,
     /// Why the last answer is not used.
     error: Option<String>,
-    /// Each server's oldest unanswered request, with its start.
-    unanswered: BTreeMap<SocketAddr, (Instant, Request)>,
-    /// The requests that may still occupy a thread, with their start.
-    occupied: Vec<(SocketAddr, Instant)>,
+    /// The requests that have returned no list, and may have occupied a thread.
+    unanswered: Vec<Request>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Request {
-    Running,
-    /// A reload may have canceled it, so one more may start. If it does time out, that must not look
-    /// like a quick failure of the next one.
-    MayBeCanceled,
-    TimedOut,
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    server: SocketAddr,
+    start: Instant,
+    /// False if a reload may have canceled it, or the leader has changed since.
+    pauses: bool,
 }
 
 impl Discovery {
@@ -60,48 +56,39 @@ impl Discovery {
             return false;
         }
         self.last_request = Some((leader.clone(), now));
-        self.unanswered.retain(|_, (since, _)| now < *since + PAUSE);
-        self.occupied
-            .retain(|&(_, since)| now <= since + THREAD_TIME);
-        if self
-            .occupied
+        // Without any list, the pool may lack its leader.
+        let pause = if self.has_list() { PAUSE } else { THREAD_TIME };
+        self.unanswered.retain(|request| {
+            now <= request.start + if request.pauses { pause } else { THREAD_TIME }
+        });
+        let mut own = self
+            .unanswered
             .iter()
-            .filter(|(server, _)| *server == address)
-            .count()
-            >= UNANSWERED_MAX
-        {
-            return false;
-        }
-        let entry = self.unanswered.entry(address);
-        let (_, request) = entry.or_insert((now, Request::MayBeCanceled));
-        let is_free = *request == Request::MayBeCanceled;
-        if is_free {
-            *request = Request::Running;
-            self.occupied.push((address, now));
-        }
+            .filter(|request| request.server == address);
+        let is_free = own.clone().count() < UNANSWERED_MAX && own.all(|request| !request.pauses);
+        self.unanswered.extend(is_free.then_some(Request {
+            server: address,
+            start: now,
+            pauses: true,
+        }));
         is_free
     }
 
-    /// Records that a request has a result.
+    /// Records that a request has a result. A failure may be that of any unanswered request, so it
+    /// only counts as quick if all of them are young.
     pub fn record_end(&mut self, now: Instant, server: SocketAddr, has_list: bool) {
-        match self.unanswered.get_mut(&server) {
-            Some((since, request)) if !has_list && now >= *since + SLOW_TIME => {
-                *request = Request::TimedOut;
-            }
-            _ => {
-                self.unanswered.remove(&server);
-                self.occupied.retain(|&(other, since)| {
-                    other != server || !has_list && now >= since + SLOW_TIME
-                });
-            }
+        let is_slow =
+            |request: &Request| request.server == server && now >= request.start + SLOW_TIME;
+        if has_list || !self.unanswered.iter().any(is_slow) {
+            self.unanswered.retain(|request| request.server != server);
         }
     }
 
-    /// Ends all pauses, because the servers or their leader have changed.
+    /// Ends all pauses, because the servers, their claims or their leader have changed.
     pub fn resume(&mut self) {
-        self.unanswered.retain(|_, (_, request)| {
-            replace(request, Request::MayBeCanceled) != Request::TimedOut
-        });
+        for request in &mut self.unanswered {
+            request.pauses = false;
+        }
     }
 
     /// Returns the one of `servers` that follows the last one that was asked, if `interval` has
