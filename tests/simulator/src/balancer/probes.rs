@@ -213,7 +213,7 @@ impl Probes {
                     network.servers,
                     probe.host,
                     Channel::Check,
-                    now,
+                    now + took - latency,
                 ));
                 probe.last_check.take_if(|(last, _)| *last != word);
                 let interpret = || (word, probe.interpreter.check(&word, began));

@@ -133,7 +133,9 @@ impl Servers {
     pub(super) fn fail_over_to_site(&mut self, host: Host) -> String {
         for member in self.cluster().members.clone() {
             let node = &mut self.nodes[member];
-            (node.power, node.has_diverged, node.copied_at) = (Power::Off, true, None);
+            (node.power, node.has_diverged) = (Power::Off, true);
+            // An empty server stays empty.
+            node.copied_at = node.copied_at.and(Some(Time::MAX));
         }
         self.nodes[host].is_outside = false;
         let cluster = &mut self.clusters[self.wanted];
