@@ -218,7 +218,7 @@ impl Pool {
                         verdict.reason,
                         Reason::Follows(Link::Disconnected | Link::OtherSite)
                     ),
-                backup: member.server.backup || member.is_last_resort,
+                backup: member.server.backup || member.is_last_resort || verdict.is_provisional,
                 rejects_clients: member.suspicion.rejects_clients(),
                 awaits_election: self.leadership.awaits_election,
                 suspect_leader: verdict.is_in_doubt,

@@ -268,7 +268,7 @@ pub(super) fn why_unused(
         (Usability::Up, _) if !member.passes_test_of(service) => {
             "it does not pass the service's test in `replica`"
         }
-        (Usability::Up, _) if matches!(member.verdict.reason, Reason::Follows(link) if link != Link::Current) => {
+        (Usability::Up, _) if matches!(member.verdict.reason, Reason::Follows(link) if !matches!(link, Link::Current | Link::Unproven)) => {
             "it does not replicate from the leader"
         }
         (Usability::Up, _) if candidate.is_outdated => "its lag is too large or unknown",

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use super::Pool;
 use crate::event::{CheckReport, Identity, Role, RoleReport};
+use crate::record::Promotion;
 use crate::verdict::answer::{Age, Answer};
 
 impl Pool {
@@ -47,6 +48,12 @@ impl Pool {
         // Without checks, a restart leaves no trace.
         member.has_restarted |= report.service_port_refuses()
             || now > member.last_checked + self.settings.report_lifetime;
+        // The next agent must not take the same restart for a promotion.
+        if let Some(word) = self.record.servers.get_mut(&member.server.name)
+            && member.has_restarted
+        {
+            word.promotion = Promotion::Unknown;
+        }
         // A watch message that arrived after the check began may be newer than its answer.
         let is_outdated = member
             .last_watch_message

@@ -201,7 +201,8 @@ impl Member {
         let is_wanted = self.admin() == AdminState::Ready
             && self.agent_check.operating == OperationalState::Up
             && (matches!(self.verdict.usability, Usability::Up | Usability::Unchecked)
-                || self.verdict.reason == Reason::Minority);
+                || self.verdict.reason == Reason::Minority
+                || self.verdict.is_provisional);
         (matches!(self.phase, Phase::Down { .. }) && is_wanted).then_some(self.failure)
     }
 
@@ -262,12 +263,15 @@ impl Member {
     }
 
     /// Returns true if its open connections may still work, even if it is DOWN. With a lock, a daemon
-    /// answers for the server, and reports no role while it starts.
-    pub(crate) fn may_serve(&self, has_lock: bool) -> bool {
+    /// answers for the server, and reports no role while it starts. But the position of a running leader
+    /// never falls.
+    pub(crate) fn may_serve(&self, has_lock: bool, leader_position: Option<u64>) -> bool {
         let has_denied = self.present_role().is_some_and(|report| match report.role {
             Role::Leader => false,
             Role::Replica => true,
-            Role::Unknown => !has_lock,
+            Role::Unknown => {
+                !has_lock || report.position.is_some() && report.position < leader_position
+            }
         });
         !matches!(self.phase, Phase::Down { .. }) || self.failure != Failure::Gone && !has_denied
     }

@@ -3,31 +3,28 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::{Role, RoleReport};
+use crate::event::Role;
 
 /// How a server has come to accept writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Promotion {
-    /// It accepts writes without replicating, or has not answered yet.
+    /// It accepts writes for an unknown reason, or has not answered since its start.
+    #[serde(alias = "replicating")]
     Unknown,
     /// It rejects writes.
     ReadOnly,
-    /// It accepts writes, and replicates.
-    Replicating,
-    /// An operator has made it writable, or has stopped its replication while there was no leader.
+    /// An operator has made it writable.
     Promoted,
 }
 
 impl Promotion {
     /// Returns the state after an answer. A restart shows nothing, because it loses the settings that
-    /// are not in the server's file.
-    pub(crate) fn after(self, report: &RoleReport, has_restarted: bool, has_leader: bool) -> Self {
+    /// are not in the server's file. Neither does stopped replication, which may be for a backup.
+    pub(crate) fn after(self, role: Role, has_restarted: bool) -> Self {
         match self {
-            _ if report.role != Role::Leader => Self::ReadOnly,
+            _ if role != Role::Leader => Self::ReadOnly,
             Self::ReadOnly | Self::Promoted if !has_restarted => Self::Promoted,
-            _ if report.has_both_roles => Self::Replicating,
-            Self::Replicating if !has_restarted && !has_leader => Self::Promoted,
             _ => Self::Unknown,
         }
     }
@@ -35,8 +32,19 @@ impl Promotion {
     /// Returns the state of a server that replicates from the working leader.
     pub(crate) const fn following(self) -> Self {
         match self {
-            Self::Promoted => Self::Replicating,
+            Self::Promoted => Self::Unknown,
             other => other,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_writable_replica_in_a_record_of_release_0_4_is_not_promoted() {
+        let stored: Promotion = serde_json::from_str(r#""replicating""#).unwrap();
+        assert_eq!(stored.after(Role::Leader, false), Promotion::Unknown);
     }
 }

@@ -38,7 +38,7 @@ pub(crate) struct Voice<'a> {
     pub(crate) is_left_behind: bool,
     pub(crate) is_backup: bool,
     pub(crate) is_up: bool,
-    /// True if it gets clients before the first checks have ended, as from the previous agent.
+    /// Without roles: true if it gets clients, by its last verdict or from the previous agent.
     pub(crate) is_in_use: bool,
     pub(crate) is_unchecked: bool,
     pub(crate) has_passed: bool,
@@ -109,6 +109,11 @@ impl Case<'_> {
     pub(super) fn index_at(&self, address: SocketAddr) -> Option<usize> {
         self.all()
             .find(|&index| self.servers[index].address == address)
+    }
+
+    /// See [`Word::is_member`].
+    pub(super) fn is_member(&self, index: usize) -> bool {
+        self.servers[index].word.is_some_and(|word| word.is_member)
     }
 
     /// Returns the answer of a server that is not silent.
@@ -197,19 +202,20 @@ impl Case<'_> {
     fn find_voters(&self, aliases: &[Option<usize>]) -> Vec<usize> {
         let servers = self.all().filter(|&index| aliases[index].is_none());
         let is_named = |&index: &usize| self.servers[index].origin == Origin::Named;
-        let is_member = |index: usize| self.servers[index].word.is_some_and(|word| word.is_member);
         let named = Vec::from_iter(servers.clone().filter(is_named));
         match named[..] {
             // An operator has pointed the name at this server, so the known members say nothing.
             [only]
                 if self.last_leader.is_some()
                     && self.present(only).is_some()
-                    && !is_member(only) =>
+                    && !self.is_member(only) =>
             {
                 named
             }
             [_] => servers
-                .filter(|&index| self.servers[index].origin != Origin::Found || is_member(index))
+                .filter(|&index| {
+                    self.servers[index].origin != Origin::Found || self.is_member(index)
+                })
                 .collect(),
             _ => named,
         }
@@ -310,7 +316,8 @@ impl<'a> Facts<'a> {
         let Some(Answer { report, .. }) = self.present(replica) else {
             return false;
         };
-        let is_replica = report.role == Role::Replica || report.has_both_roles;
+        let is_replica =
+            report.role == Role::Replica || report.has_both_roles && !report.is_disconnected;
         let has_its_term = report
             .term
             .zip(self.term(leader))
@@ -330,6 +337,16 @@ impl<'a> Facts<'a> {
         let is_together = self.cluster(replica) == self.cluster(leader)
             || report.leader.is_some() && has_no_identity(replica) && has_no_identity(leader);
         replica != leader && is_replica && has_its_term && names_it && is_together
+    }
+
+    pub(super) fn is_followed(&self, leader: usize) -> bool {
+        self.all().any(|other| self.follows(other, leader))
+    }
+
+    /// Returns true for a backup or found server without a follower. Its claim may only be a test.
+    pub(super) fn is_lone_spare(&self, index: usize) -> bool {
+        let voice = &self.servers[index];
+        (voice.is_backup || voice.origin == Origin::Found) && !self.is_followed(index)
     }
 
     /// Returns the number of voters that follow a server.

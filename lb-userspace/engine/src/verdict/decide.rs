@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use lb_config::Evidence;
-
 use super::case::{Case, Facts, Origin};
 use super::{Link, Merit, Note, Reason, Ruling, Usability, Verdict, Wait, Witness};
 use crate::event::Role;
@@ -20,7 +18,13 @@ pub(crate) fn decide(case: Case<'_>) -> Ruling {
     }
     let leads = |&index: &usize| matches!(reasons[index], Some(Reason::Leads(_)));
     let leader = facts.last_leader.into_iter().chain(facts.all()).find(leads);
+    let is_stand_in = leader.is_some_and(|leader| facts.is_stand_in(leader));
+    let is_used = |index: usize| leads(&index) && facts.servers[index].is_in_use;
     let decision = Decision {
+        awaits_part: facts.evidence.is_none()
+            && reasons.contains(&Some(Reason::Waits(Wait::Check)))
+            && !facts.all().any(is_used),
+        is_stand_in,
         cluster: facts.select_cluster(leader, &reasons),
         is_list_current: facts.is_list_current(),
         facts: &facts,
@@ -34,8 +38,8 @@ pub(crate) fn decide(case: Case<'_>) -> Ruling {
         notes: facts.all().filter_map(note).collect(),
         verdicts,
         leader,
-        is_stand_in: leader.is_some_and(|leader| facts.is_stand_in(leader)),
-        have_names_moved: facts.have_names_moved(),
+        is_stand_in,
+        left_behind: facts.left_behind(),
         vote: facts.vote.clone(),
     }
 }
@@ -90,6 +94,7 @@ impl Facts<'_> {
         let answering = self.all().filter(|&index| {
             (self.role(index) != Role::Unknown || self.present(index).is_some())
                 && self.defeat(index).is_none()
+                && reasons[index] != Some(Reason::Uninvited)
         });
         let clusters = answering.filter_map(|index| {
             let (own, has_role) = (self.cluster(index)?, self.role(index) != Role::Unknown);
@@ -102,63 +107,6 @@ impl Facts<'_> {
             (Some(&(_, cluster)), _) => Some(cluster),
             (None, _) => last,
         }
-    }
-
-    /// Returns true if the named servers that answer have all left the cluster that the discovered servers
-    /// form, as after a switch in DNS. One former member with another use is no sign of that.
-    fn have_names_moved(&self) -> bool {
-        let is_member = |index: usize| self.servers[index].word.is_some_and(|word| word.is_member);
-        let is_named = |index: usize| self.servers[index].origin == Origin::Named;
-        let old = self.last_leader.or(self
-            .all()
-            .find(|&index| !is_named(index) && self.role(index) != Role::Unknown));
-        let is_vouched = self
-            .vote
-            .as_ref()
-            .is_some_and(|vote| vote.is_from_named_server)
-            && self.voted.is_some_and(|voted| !is_named(voted));
-        let follows_named = |old| {
-            self.all().any(|other| {
-                is_named(other) && self.role(other) == Role::Leader && self.follows(old, other)
-            })
-        };
-        let Some(old) = old.filter(|&old| {
-            !is_named(old) && !self.is_starting && !is_vouched && !follows_named(old)
-        }) else {
-            return false;
-        };
-        let is_new = |index: usize| {
-            !self.servers[index].is_backup && !is_member(index) && self.defeat(index).is_none()
-        };
-        let has_leader = |index: usize| {
-            self.all()
-                .any(|other| self.role(other) == Role::Leader && !self.are_apart(other, index))
-        };
-        let is_elsewhere = |index: usize| {
-            let is_standby = self.cluster(index).is_some()
-                && are_related(self.cluster(index), self.cluster(old))
-                && !has_leader(index);
-            let has_other_leader = || {
-                let is_its_leader = |other: usize| {
-                    is_named(other)
-                        && self.role(other) == Role::Leader
-                        && (other == index || self.follows(index, other))
-                };
-                self.evidence == Some(Evidence::Claim)
-                    && self.cluster(index).is_none()
-                    && (self.has_unknown_source(index) || self.all().any(is_its_leader))
-            };
-            !self.follows(index, old)
-                && (self.are_apart(index, old) && !is_standby
-                    || !is_member(index) && has_other_leader())
-        };
-        let mut named = self.all().filter(|&index| {
-            is_named(index) && self.aliases[index].is_none() && self.role(index) != Role::Unknown
-        });
-        named.clone().all(is_elsewhere)
-            && named.any(|index| {
-                is_new(index) || has_leader(index) && 2 * self.size(index) > self.voters.len()
-            })
     }
 
     /// Returns false if most servers that answer are not in the member list. It is then left over from a
@@ -183,6 +131,10 @@ struct Decision<'a> {
     /// For each server that claims to lead.
     reasons: Vec<Option<Reason>>,
     leader: Option<usize>,
+    is_stand_in: bool,
+    /// True if another part has appeared beside the nodes in use. Their next checks show whether it has
+    /// joined them. Until then, either could be the wrong one.
+    awaits_part: bool,
     cluster: Option<&'a String>,
     is_list_current: bool,
 }
@@ -194,6 +146,7 @@ impl Decision<'_> {
             .cluster(index)
             .zip(self.cluster)
             .is_some_and(|(own, selected)| own != selected)
+            && (voice.answer.is_some() || self.leader.is_some())
             && !self
                 .leader
                 .is_some_and(|leader| facts.follows(index, leader));
@@ -212,6 +165,12 @@ impl Decision<'_> {
                     || facts.evidence.is_none() && !voice.is_in_use) =>
             {
                 (Reason::Waits(Wait::FirstChecks), Usability::Unchecked)
+            }
+            (Some(Reason::Leads(_)), _) if self.awaits_part => {
+                (Reason::Waits(Wait::FirstChecks), Usability::Unchecked)
+            }
+            (Some(reason @ Reason::Waits(Wait::Check)), _) if self.awaits_part => {
+                (reason, Usability::Unchecked)
             }
             (_, Some(first)) => (Reason::Alias(first), Usability::NoWeight),
             // Without a leader, the operator needs to know why this claim does not count.
@@ -243,7 +202,22 @@ impl Decision<'_> {
             (Reason::Follows(_), Some(vote)) => Some(vote.epoch),
             _ => facts.term(index),
         };
+        let is_suspect = match reason {
+            Reason::Leads(_) => facts.is_lone_spare(index),
+            Reason::Follows(link) => link == Link::OtherHistory,
+            Reason::Lost(_) => false,
+            _ => {
+                matches!(usability, Usability::Down | Usability::Draining) && !voice.is_left_behind
+            }
+        };
+        // Without roles, each reader can write, too.
+        let is_confirmed = match facts.evidence {
+            Some(_) => (self.leader_since(index))
+                .is_some_and(|leader| !self.is_stand_in && !facts.is_lone_spare(leader)),
+            None => self.leader.is_some(),
+        };
         Verdict {
+            is_provisional: is_suspect && !is_confirmed,
             is_in_doubt: usability == Usability::Up && self.is_in_doubt(index, &reason),
             reason,
             usability,
@@ -257,7 +231,7 @@ impl Decision<'_> {
             other != index
                 && matches!(
                     self.reasons[other],
-                    Some(Reason::Conflict | Reason::Unreachable(_) | Reason::Waits(Wait::Rise))
+                    Some(Reason::Unreachable(_) | Reason::Waits(Wait::Rise))
                 )
         };
         facts.last_leader == Some(index)
@@ -297,6 +271,7 @@ impl Decision<'_> {
         // The last leader also loses while it is silent.
         let has_led = facts.last_leader == Some(index)
             && facts.claim(index).role == Role::Leader
+            && facts.cluster(index) == facts.record.cluster.as_ref()
             && !matches!(verdict.reason, Reason::Follows(_) | Reason::Alias(_));
         if (has_led || matches!(verdict.reason, Reason::Outvoted(..)))
             && !facts.is_starting
@@ -310,11 +285,17 @@ impl Decision<'_> {
         if has_led {
             return replaced_by(facts.claim(leader));
         }
-        // An older answer of the leader may be from before a failover or a restore.
-        facts
-            .present(leader)
-            .filter(|answer| facts.servers[leader].has_passed && Some(answer.asked) > since)?;
-        self.note_beside(index, leader, &verdict.reason)
+        self.note_beside(index, self.leader_since(index)?, &verdict.reason)
+    }
+
+    /// Returns the leader if it has passed a check since this server has changed its answer. An older
+    /// check may be from before a failover or a restore.
+    fn leader_since(&self, index: usize) -> Option<usize> {
+        let (facts, answer) = (self.facts, self.facts.servers[index].answer);
+        self.leader.filter(|&leader| {
+            let asked = facts.present(leader).map(|answer| answer.asked);
+            facts.servers[leader].has_passed && asked > answer.map(|answer| answer.since)
+        })
     }
 
     /// Returns what to remember about a server that is seen beside the working leader.
@@ -323,14 +304,15 @@ impl Decision<'_> {
         let (claim, winner) = (facts.highest_claim(index), facts.claim(leader));
         let claims = self.reasons[index].is_some() && facts.present(index).is_some();
         let is_outvoted = claims && facts.voted == Some(leader);
-        let was_member = voice.word.is_some_and(|word| word.is_member);
+        let was_member = facts.is_member(index);
         let is_stranger = match reason {
-            Reason::Follows(Link::Current) if facts.has_unknown_source(index) => return None,
             Reason::Follows(Link::Current) | Reason::Belongs => return Some(Note::Belongs),
             Reason::Follows(Link::OtherHistory) if voice.origin == Origin::Found => {
                 return Some(Note::HasLeft);
             }
             Reason::Follows(_) | Reason::Alias(_) => return None,
+            // The replicas of the last cluster must get their readers back if a stand-in fails.
+            Reason::Foreign if self.is_stand_in && claim.role == Role::Replica => return None,
             Reason::Foreign if !claim.is_related_to(&winner) => voice.has_passed,
             _ => {
                 claims

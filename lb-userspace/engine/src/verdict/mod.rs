@@ -5,6 +5,7 @@
 //! - `answer`: what a server says now
 //! - `case`: the input, and the questions that all steps ask
 //! - `claims`: which claim to lead wins
+//! - `terms`, `defeats`, `strangers`: why a claim is refused
 //! - `decide`: the verdicts that follow from it, and what to remember
 //! - `sentinels`, `sources`, `parts`: what is special about Redis Sentinel, replication and Galera
 
@@ -12,9 +13,12 @@ pub(crate) mod answer;
 pub(crate) mod case;
 mod claims;
 mod decide;
+mod defeats;
 pub(crate) mod parts;
 pub(crate) mod sentinels;
 mod sources;
+mod strangers;
+mod terms;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -72,6 +76,9 @@ pub(crate) struct Verdict {
     /// True for the last leader while nothing proves that it has lost its role. One failed check may
     /// be the start of a failover, or a short overload, so its open connections continue.
     pub(crate) is_in_doubt: bool,
+    /// True if nothing has confirmed which servers are the cluster, and this one is refused as a
+    /// stranger, or may lead only for a test. Its readers stay, and new ones prefer other servers.
+    pub(crate) is_provisional: bool,
 }
 
 impl Verdict {
@@ -81,6 +88,7 @@ impl Verdict {
         usability: Usability::Up,
         term: None,
         is_in_doubt: false,
+        is_provisional: false,
     };
 
     /// Returns the role in which services may use the server.
@@ -91,6 +99,11 @@ impl Verdict {
             Reason::Follows(_) => Role::Replica,
             _ => Role::Unknown,
         }
+    }
+
+    /// Returns true if it is known not to lead, whatever the other servers answer.
+    pub(crate) const fn has_lost(&self) -> bool {
+        matches!(self.reason, Reason::Outvoted(..) | Reason::Lost(_))
     }
 
     /// Returns true for a replica that does not have the leader's data.
@@ -151,6 +164,8 @@ pub(crate) enum Merit {
     NoBackup,
     /// Its cluster has most named servers.
     LargestCluster,
+    /// The file does not name the other server.
+    Named,
     /// Of two servers that follow each other, it comes first in the file.
     FirstInFile,
 }
@@ -159,6 +174,8 @@ pub(crate) enum Merit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Link {
     Current,
+    /// It follows a server that `lb` cannot judge. It gets reads, as from a plain balancer.
+    Unproven,
     /// It receives nothing, as for a moment after each failover. It is the last choice for reads.
     Disconnected,
     /// It follows a former leader, or has its own history. It gets no reads.
@@ -215,8 +232,8 @@ pub(crate) struct Ruling {
     pub(crate) leader: Option<usize>,
     /// See [`crate::record::Record::is_stand_in`].
     pub(crate) is_stand_in: bool,
-    /// True if the named servers have left the cluster of the discovered ones.
-    pub(crate) have_names_moved: bool,
+    /// The discovered servers whose cluster the named ones have left.
+    pub(crate) left_behind: Vec<usize>,
     pub(crate) vote: Option<Vote>,
     pub(crate) notes: Vec<(usize, Note)>,
 }

@@ -12,10 +12,8 @@ use crate::event::CheckReport;
 pub(crate) struct Company {
     /// The start of its last check that showed other nodes.
     last_seen: Option<Instant>,
-    /// While it is the only node: the end of the first check that showed this.
+    /// While it is the only node: the start of the first check that showed this.
     alone_since: Option<Instant>,
-    /// The end of its last check that showed no other nodes, or failed.
-    last_apart: Option<Instant>,
 }
 
 impl Company {
@@ -25,11 +23,10 @@ impl Company {
             .cluster_size
             .filter(|_| report.outcome.passed())
         {
-            Some(0 | 1) => _ = self.alone_since.get_or_insert(report.began + report.took),
-            Some(_) => return (self.last_seen, self.alone_since) = (Some(report.began), None),
+            Some(0 | 1) => _ = self.alone_since.get_or_insert(report.began),
+            Some(_) => (self.last_seen, self.alone_since) = (Some(report.began), None),
             None => {}
         }
-        self.last_apart = Some(report.began + report.took);
     }
 }
 
@@ -67,13 +64,13 @@ impl Facts<'_> {
         larger.max_by_key(|&other| self.present(other).map(|answer| answer.asked))
     }
 
-    /// Returns true if `other` may have joined a lone node after the last answer of that node.
-    pub(super) fn may_have_joined(&self, other: usize, lone: usize) -> bool {
-        let alone_since = self.servers[lone].company.alone_since;
-        alone_since.is_some()
-            && self.servers[other].company.last_apart >= alone_since
-            && self.present(lone).map(|answer| answer.asked)
-                < self.present(other).map(|answer| answer.since)
+    /// Returns true if a node in use and a `larger` part may only differ because nodes have joined or
+    /// left between their checks.
+    pub(super) fn may_be_outdated(&self, index: usize, larger: usize) -> bool {
+        let (Some(own), Some(other)) = (self.present(index), self.present(larger)) else {
+            return false;
+        };
+        self.servers[index].is_in_use && !(own.since..=own.asked).contains(&other.asked)
     }
 
     /// Like [`Self::larger_part`], if both nodes have long given their answers.

@@ -101,8 +101,9 @@ impl Sentinels {
         // Sentinels speak on all of their servers, so those of a reused host are only heard there.
         let has_watched_replica = self
             .0
-            .values()
-            .flat_map(|heard| heard.on.keys())
+            .iter()
+            .filter(|(message, _)| message.name == *name)
+            .flat_map(|(_, heard)| heard.on.keys())
             .filter_map(|&server| case.index_at(server))
             .any(|index| {
                 case.servers[index].origin == Origin::Named
@@ -120,7 +121,7 @@ impl Sentinels {
                 .is_some_and(|index| case.servers[index].origin == Origin::Found)
                 && heard.on.keys().eq([&message.address])
                 && has_watched_replica;
-            let order = (message.term, servers, last_leader == Some(message.address));
+            let order = (message.term, last_leader == Some(message.address), servers);
             (message.name == *name && is_about_pool && !is_stranger)
                 .then_some((order, message, heard))
         });

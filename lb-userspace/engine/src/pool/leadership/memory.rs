@@ -34,11 +34,16 @@ impl Pool {
         if !has_claim && (!has_sources || self.word(index).is_none()) {
             return;
         }
-        let (has_sentinels, has_leader) = (self.sentinel().is_some(), self.leader().is_some());
+        let has_sentinels = self.sentinel().is_some();
+        // If it has been silent and still reaches its source, a restart explains it better than a promotion.
+        let may_have_restarted = has_restarted
+            || (!member.phase.is_up() || member.is_unchecked())
+                && report.has_both_roles
+                && !report.is_disconnected;
         self.members[index].has_restarted = false;
         let word = self.word_mut(index);
         if has_sources {
-            word.promotion = word.promotion.after(report, has_restarted, has_leader);
+            word.promotion = word.promotion.after(report.role, may_have_restarted);
             // After a restart, MySQL only knows its source when it has reached it.
             if report.leader.is_some() || !report.is_disconnected {
                 word.source.clone_from(&report.leader);
@@ -62,6 +67,7 @@ impl Pool {
         word.node.clone_from(&report.node_id);
         if word.claim != old {
             word.since_unix_ms = None;
+            self.discovery.resume();
         }
     }
 

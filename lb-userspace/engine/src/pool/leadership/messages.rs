@@ -53,7 +53,7 @@ impl Pool {
                 _,
             ) => "",
             (_, Role::Leader) => " (a plain balancer would send it writes)",
-            (Reason::Follows(Link::Current), _) => "",
+            (Reason::Follows(Link::Current | Link::Unproven), _) => "",
             _ => " (a plain balancer would send it clients)",
         };
         let fix = fix.map(|fix| format!(": {fix}"));
@@ -79,7 +79,7 @@ impl Pool {
             Reason::Alias(first) => return (format!("is a second address of {}", name(*first)), None),
             Reason::Waits(wait) => return (self.why_it_waits(*wait), None),
             Reason::Lost(defeat) => self.why_it_has_lost(index, defeat, &accept),
-            Reason::Follows(Link::Current | Link::Disconnected | Link::Stopped) if member.role() == Role::Leader => (
+            Reason::Follows(Link::Current | Link::Unproven | Link::Disconnected | Link::Stopped) if member.role() == Role::Leader => (
                 "accepts writes, but still has a server of the pool as its source, so it is a replica".to_owned(),
                 match self.leader() {
                     Some(_) => "set read_only on it".to_owned(),
@@ -87,6 +87,7 @@ impl Pool {
                 },
             ),
             Reason::Follows(Link::Current | Link::Stopped) => return ("is a replica".to_owned(), None),
+            Reason::Follows(Link::Unproven) => return ("is a replica, but nothing shows that it follows the leader".to_owned(), None),
             Reason::Follows(Link::Disconnected) => (
                 "receives nothing from the leader, so it is the last choice for reads".to_owned(),
                 "check its replication".to_owned(),
@@ -168,6 +169,9 @@ impl Pool {
             (Merit::NoBackup, _) => "leads, because the other claim is that of a backup server",
             (Merit::LargestCluster, _) => {
                 "leads, because its cluster has most of the named servers"
+            }
+            (Merit::Named, _) => {
+                "leads, because the file does not name the other server that claims to"
             }
             (Merit::FirstInFile, _) => {
                 "leads, because it comes first of two servers that replicate from each other"

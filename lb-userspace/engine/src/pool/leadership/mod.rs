@@ -28,7 +28,7 @@ use crate::pool::member::Member;
 use crate::server::health::Phase;
 use crate::verdict::case::{Case, Origin, Voice};
 use crate::verdict::sentinels::{Sentinels, Vote};
-use crate::verdict::{Reason, Ruling, SETTLE_TIME, Usability, Wait, decide};
+use crate::verdict::{Reason, Ruling, SETTLE_TIME, Wait, decide};
 
 /// The state of a pool's decision, apart from the answers and the record.
 #[derive(Clone, Debug)]
@@ -137,8 +137,8 @@ impl Pool {
             .selected
             .map(|index| (index, self.members[index].verdict.term));
         let mut ruling = decide(self.case(now));
-        if ruling.have_names_moved {
-            self.leave_discovered_servers();
+        if !ruling.left_behind.is_empty() {
+            self.leave_behind(&ruling.left_behind);
             ruling = decide(self.case(now));
         }
         let key = |vote: &Option<Vote>| {
@@ -155,6 +155,9 @@ impl Pool {
             self.remember(&ruling, checked_now, actions);
         }
         let has_new_doubt = self.store_verdicts(now, ruling, actions);
+        if has_new_doubt {
+            self.leadership.changed_at = now;
+        }
         let has_lost_leader =
             self.has_roles() && previous.is_some() && self.leadership.selected.is_none();
         if self.has_roles() {
@@ -173,9 +176,9 @@ impl Pool {
     }
 
     /// Forgets the cluster, as if the file had changed. The agent then removes its members.
-    fn leave_discovered_servers(&mut self) {
-        for member in &mut self.members {
-            member.is_left_behind = member.server.origin == lb_config::Origin::Discovered;
+    fn leave_behind(&mut self, servers: &[usize]) {
+        for (index, member) in self.members.iter_mut().enumerate() {
+            member.is_left_behind |= servers.contains(&index);
         }
         self.leadership.sentinels = Sentinels::default();
         self.forget();
@@ -215,7 +218,8 @@ impl Pool {
                     | Reason::Conflict
                     | Reason::Minority
                     | Reason::Waits(Wait::LastLeader | Wait::Majority)
-            );
+            ) || verdict.reason == Reason::Waits(Wait::Check)
+                && self.settings.role.is_none();
             has_new_doubt |= is_doubtful && member.verdict.reason != verdict.reason;
             let old = std::mem::replace(&mut member.verdict, verdict);
             // The first check with a newer term is enough: do not wait for `rise`.
@@ -261,13 +265,19 @@ impl Pool {
                 is_left_behind: member.is_left_behind,
                 is_backup: server.backup,
                 is_up: member.phase.is_up() && !member.is_left_behind,
-                is_in_use: member.phase != Phase::Unchecked
-                    && member.verdict.usability != Usability::Unchecked,
+                is_in_use: match member.verdict.reason {
+                    Reason::Belongs | Reason::Waits(Wait::Check) => true,
+                    Reason::NoClaim => member.phase != Phase::Unchecked && !state.first_checks_done,
+                    _ => false,
+                },
                 is_unchecked: member.is_unchecked(),
                 has_passed: member.has_passed(),
                 is_overdue: member.is_overdue
                     && member.last_watch_message < Some(member.last_checked),
-                may_serve: member.may_serve(self.evidence() == Some(lb_config::Evidence::Lock)),
+                may_serve: member.may_serve(
+                    self.evidence() == Some(Evidence::Lock),
+                    self.leader_position,
+                ),
                 answer: member.answer.as_ref().filter(|_| !member.is_left_behind),
                 word,
                 company: member.company,

@@ -79,9 +79,9 @@ fn a_writable_replica_only_leads_after_a_promotion() {
             Some(2),
         ),
         (
-            "it stops calling a dead source",
+            "a backup begins while the primary restarts",
             &[(2, Writable(1)), (1, Primary), (1, Gone), (2, Stopped(1))],
-            Some(2),
+            None,
         ),
         (
             "a named server follows it",
