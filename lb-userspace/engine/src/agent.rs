@@ -209,7 +209,11 @@ impl Agent {
         };
         agent.lookups.update_hosts(&agent.config, now);
         agent.update_service_records();
-        agent.remember_clusters(|pool, _| clusters.get(&pool.name).cloned());
+        // The previous agent may have forgotten a cluster, and died before it had found the next one.
+        agent.remember_clusters(|pool, member| {
+            let forgotten = member.is_none().then(String::new);
+            clusters.get(&pool.name).cloned().or(forgotten)
+        });
         agent.adopt();
         agent.update_service_states(now);
         let mut actions = Vec::new();
@@ -381,6 +385,8 @@ impl Agent {
                             member.failing_tests.len(),
                             member.sole_failure(),
                             pool.is_deposed(member),
+                            member.verdict.is_provisional,
+                            member.verdict.has_lost(),
                         )
                     })
                     .collect::<Vec<_>>(),
@@ -536,7 +542,6 @@ impl Agent {
         if !self.tables_outdated && !self.draining.is_reset_due(now) {
             return actions;
         }
-        self.remember_paused_servers();
         let change = self.table_change(&mut actions);
         // If a service had no space in the tables, try again after the next event, because the
         // removal of another service may have freed space.
@@ -667,6 +672,7 @@ impl Agent {
     /// Returns the targets that need a reset of their connections now.
     fn targets_to_reset(&mut self, now: Instant) -> BTreeSet<TargetId> {
         let serving = self.serving();
+        self.remember_first_servers(now);
         let mut draining = std::mem::take(&mut self.draining);
         let policy = |id| match self.drain_policy(id).0 {
             DrainPolicy::Drain(deadline) if self.config.peers.is_some() => {

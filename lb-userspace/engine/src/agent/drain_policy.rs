@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use lb_common::tables::target::TargetId;
-use lb_config::{Algorithm, ConnectionAction, Drain, Evidence, Route, Service, words};
+use lb_config::{AdminState, Algorithm, ConnectionAction, Drain, Evidence, Route, Service, words};
 
 use crate::agent::Agent;
 use crate::agent::draining::{Deadline, DrainPolicy};
@@ -120,6 +120,24 @@ impl Agent {
                 ))
             }
             None => policy_for_removed_server(service, leader_status(pool)),
+            // It may still turn out to be in the right cluster.
+            Some((member, candidate))
+                if member.verdict.is_provisional
+                    && candidate.role != Role::Leader
+                    && service.route != Route::Leader
+                    && member.admin() == AdminState::Ready
+                    && member.phase.is_up() =>
+            {
+                DrainPolicy::Keep
+            }
+            // Its sessions work, and a network fault of another balancer is no reason to end them.
+            Some((member, candidate))
+                if service.on_change == ConnectionAction::Move
+                    && usable.contains(&candidate.server)
+                    && self.is_replaced_without_fault(service, id, member) =>
+            {
+                DrainPolicy::Keep
+            }
             // Its data gets older. But that may be intended, as for a dump, so nothing is reset.
             Some((member, candidate))
                 if member.verdict.reason == Reason::Follows(Link::Disconnected)
@@ -157,7 +175,11 @@ impl Agent {
                 }
             }
             Some((member, candidate)) => {
-                let (drain, leadership) = (member.server.drain, leader_status(pool));
+                let drain = member.server.drain;
+                let leadership = match leader_status(pool) {
+                    LeaderStatus::Unknown if member.verdict.has_lost() => LeaderStatus::NoLeader,
+                    status => status,
+                };
                 let [by_state, by_role] =
                     policies_for_unusable_server(service, candidate, drain, leadership);
                 unless_pointless(by_state).and(unless_pointless(by_role))

@@ -5,11 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Instant;
 
+use lb_common::tables::target::TargetId;
 use lb_config::{Algorithm, Route, Service, ServiceName};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::Agent;
+use crate::pool::member::Member;
 use crate::pool::route::{self, RouteCandidate, Usability};
 
 /// What a balancer would select for a service if it decided.
@@ -34,9 +37,10 @@ pub struct PeerChoices {
 #[derive(Clone, Debug, Default)]
 pub(super) struct FirstServers {
     peers: BTreeMap<ServiceName, PeerChoices>,
-    /// The server of each paused service before its pause, by VIP and port. The tables have no
-    /// server during a pause.
-    before_pause: BTreeMap<SocketAddr, SocketAddr>,
+    /// The last target of each service, by VIP and port. The tables have none during a pause.
+    last_target: BTreeMap<SocketAddr, TargetId>,
+    /// The last plan in which each target was selected.
+    last_selected: BTreeMap<TargetId, Instant>,
 }
 
 /// The leader decision needs no agreement: each balancer must check the term itself.
@@ -84,31 +88,39 @@ impl Agent {
         true
     }
 
-    /// Must be called before the tables change.
-    pub(super) fn remember_paused_servers(&mut self) {
+    /// Must be called when the serving targets of a plan are known.
+    pub(super) fn remember_first_servers(&mut self, now: Instant) {
+        let (state, targets) = (&mut self.first_servers, &self.installed.targets);
+        state.last_selected.retain(|id, _| targets.contains_key(id));
+        state.last_target.retain(|_, id| targets.contains_key(id));
         let services = self.config.services.values();
-        let services = services.filter(|service| service.algorithm == Algorithm::First);
-        // The first plan after a pause still needs the server.
-        let services = services.filter(|service| {
-            let state = self.service_states.get(&service.listen);
-            service.pause.is_some()
-                || state.is_some_and(|(state, _)| *state == lb_api::ServiceState::Paused)
-        });
-        let servers = services.filter_map(|s| Some((s.listen, self.current_server(s)?)));
-        self.first_servers.before_pause = servers.collect();
+        for service in services.filter(|service| service.algorithm == Algorithm::First) {
+            for &id in self.serving.get(&service.listen).into_iter().flatten() {
+                state.last_selected.insert(id, now);
+                state.last_target.insert(service.listen, id);
+            }
+        }
     }
 
-    /// Returns the destination of the service's new connections, or the last one before a pause.
+    /// Returns true if this agent has seen no reason to replace a target: its server has been in the
+    /// same state since it was last selected.
+    pub(super) fn is_replaced_without_fault(
+        &self,
+        service: &Service,
+        id: TargetId,
+        member: &Member,
+    ) -> bool {
+        let selected = self.first_servers.last_selected.get(&id);
+        is_agreed(service)
+            && !service.failback
+            && selected.is_none_or(|&at| member.state_since <= at)
+    }
+
+    /// Returns the destination of the service's new connections, or the last one, as before a pause.
     fn current_server(&self, service: &Service) -> Option<SocketAddr> {
-        let id = self.installed.single_target(service.listen);
-        let target = id.and_then(|id| self.installed.targets.get(&id));
-        let before_pause = || {
-            self.first_servers
-                .before_pause
-                .get(&service.listen)
-                .copied()
-        };
-        target.map(|target| target.server).or_else(before_pause)
+        let last = || self.first_servers.last_target.get(&service.listen).copied();
+        let id = self.installed.single_target(service.listen).or_else(last)?;
+        Some(self.installed.targets.get(&id)?.server)
     }
 
     fn peer_choices(&self, service: &Service) -> Option<&PeerChoices> {

@@ -15,6 +15,7 @@ use lb_config::{Config, PoolName, Service, Vips};
 use crate::action::{Action, NicVips, UnconfiguredVips};
 use crate::agent::{Agent, ServiceRecord};
 use crate::pool::Pool;
+use crate::pool::member::Member;
 use crate::record::{Records, take_renamed};
 
 impl Agent {
@@ -22,7 +23,14 @@ impl Agent {
     pub(crate) fn apply_config(&mut self, now: Instant, config: Config) -> Vec<Action> {
         let mut actions = Vec::new();
         self.touched_records.extend(self.pools.keys().cloned());
-        self.remember_clusters(|pool, is_member| pool.record.cluster.clone().filter(|_| is_member));
+        self.remember_clusters(|pool, member| {
+            pool.record
+                .servers
+                .get(&member?.server.name)?
+                .claim
+                .cluster
+                .clone()
+        });
         let gone = self
             .pools
             .extract_if(.., |name, _| !config.pools.contains_key(name));
@@ -66,13 +74,16 @@ impl Agent {
     }
 
     /// Stores the cluster of each target in a pool without roles, whose server may be about to leave.
-    /// The second argument of `cluster_of` is true if the server is still in the pool.
-    pub(super) fn remember_clusters(&mut self, cluster_of: impl Fn(&Pool, bool) -> Option<String>) {
+    /// The second argument of `cluster_of` is the server, if it is still in the pool.
+    pub(super) fn remember_clusters(
+        &mut self,
+        cluster_of: impl Fn(&Pool, Option<&Member>) -> Option<String>,
+    ) {
         let clusters = self.installed.targets.iter().filter_map(|(&id, target)| {
             let (service, pool) = self.service_of_target(target)?;
-            let is_member = || pool.member_of_target(service, target.server).is_some();
+            let member = || pool.member_of_target(service, target.server);
             let is_needed = pool.is_cluster() && !pool.has_roles();
-            Some((id, is_needed.then(|| cluster_of(pool, is_member()))??))
+            Some((id, is_needed.then(|| cluster_of(pool, member()))??))
         });
         let clusters = Vec::from_iter(clusters);
         self.former_clusters.extend(clusters);

@@ -140,3 +140,26 @@ fn without_failback_the_current_server_stays_after_a_pause() {
         assert_eq!(choices["read"].server, server_address(2));
     }
 }
+
+#[test]
+fn sessions_move_from_a_server_that_has_failed_here_but_not_only_for_another_balancer() {
+    for has_failed in [true, false] {
+        let mut config = one_at_a_time(false, ConnectionAction::Move);
+        config.services.get_mut("read").unwrap().on_down = Some(ConnectionAction::Keep);
+        let mut test_agent = TestAgent::new(config);
+        test_agent.check(1, PASSED);
+        test_agent.check(2, PASSED);
+        let first = test_agent.id(READ, 1);
+        if has_failed {
+            test_agent.fail(1, Timeout);
+        }
+        let mut actions = hear(&mut test_agent, Some(2), &[]);
+        for _ in 0..60 {
+            actions.extend(test_agent.wait(Duration::from_secs(1)));
+            actions.extend(test_agent.check(1, PASSED));
+            actions.extend(test_agent.check(2, PASSED));
+        }
+        assert_eq!(test_agent.targets(READ), [2]);
+        assert_eq!(reset_targets(&actions).contains(&first), has_failed);
+    }
+}
