@@ -1,7 +1,7 @@
 //! The one exception: a claim that has lost stays refused, until the servers' answers end its defeat.
 
-use super::STEADY_TIME;
 use super::case::Facts;
+use super::{SETTLE_TIME, STEADY_TIME};
 use crate::record::{Claim, Defeat, cluster_name};
 
 impl Facts<'_> {
@@ -29,7 +29,11 @@ impl Facts<'_> {
         let has_new_term =
             !is_unrelated && defeat.winner.term < claim.term && claim.term < defeat.claim.term;
         // A backup server displaces no working leader, even if a peer that had lost its way has used it.
+        // But an agent that has only just met its leader may have missed the loss of the whole site.
         let is_drill = self.last_leader == Some(index)
+            && self
+                .present(index)
+                .is_some_and(|answer| Some(answer.since + SETTLE_TIME) <= self.told_at)
             && self.writer == Some(index)
             && self.followers(index) > 0
             && (self.index_at(defeat.winner.address)).is_some_and(|winner| {
