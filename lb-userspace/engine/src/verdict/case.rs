@@ -237,10 +237,16 @@ impl<'a> Facts<'a> {
         let term = terms.max();
         let claims = case.all().filter_map(|index| {
             let Answer { report, since, .. } = case.servers[index].answer?;
-            // A discovered replica only contradicts the named servers if its term is higher.
+            // A discovered replica only contradicts the named servers if its term is higher, and a
+            // discovered leader only if it has been a member.
             let is_news = match report.role {
                 Role::Replica => voters.binary_search(&index).is_ok() || report.term > term,
-                role => role == Role::Leader,
+                Role::Leader => {
+                    voters.binary_search(&index).is_ok()
+                        || case.is_member(index)
+                        || case.servers[index].heard_by.is_some()
+                }
+                Role::Unknown => false,
             };
             is_news.then_some(*since)
         });
