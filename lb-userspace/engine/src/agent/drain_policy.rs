@@ -130,7 +130,7 @@ impl Agent {
             {
                 DrainPolicy::Keep
             }
-            // Its sessions work, and a network fault of another balancer is no reason to end them.
+            // Its sessions work, and only another balancer or a previous agent can have seen it fail.
             Some((member, candidate))
                 if service.on_change == ConnectionAction::Move
                     && usable.contains(&candidate.server)

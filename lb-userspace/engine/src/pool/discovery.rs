@@ -36,7 +36,7 @@ pub struct Discovery {
 struct Request {
     server: SocketAddr,
     start: Instant,
-    /// False if a reload may have canceled it, or the leader has changed since.
+    /// False if a reload may have canceled it, or the leader or a claim has changed since.
     pauses: bool,
 }
 

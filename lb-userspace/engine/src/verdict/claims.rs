@@ -1,8 +1,8 @@
 //! Decides which claim to lead wins.
 //!
 //! 1. The leader of named servers that have long been a healthy cluster wins, whatever else is known.
-//! 2. A claim is refused if a present answer shows a newer leader, if it has lost before, or if nobody
-//!    has asked for its server.
+//! 2. A claim is refused if a present answer shows a newer leader, if it has lost before, or if nothing
+//!    shows that its server belongs to the cluster.
 //! 3. The remaining claims are ranked. If the best two are equal, there is no leader: it is better to
 //!    reject writes than to send them to two servers.
 
@@ -114,8 +114,8 @@ impl Facts<'_> {
             && !self.is_writable_replica(index)
     }
 
-    /// Returns the named server that claims to lead, if there are others, and they all follow it. No server
-    /// that nobody has named may get writes then, although the cluster is not healthy yet.
+    /// Returns the named server that claims to lead, if there are others, and they all follow it. No
+    /// discovered server may get writes then, although the cluster is not healthy yet.
     fn leader_of_all_named(&self, claimants: &[usize]) -> Option<usize> {
         claimants.iter().copied().find(|&index| {
             self.servers[index].origin == Origin::Named

@@ -9,7 +9,7 @@ use crate::record::Promotion;
 
 impl Facts<'_> {
     /// Returns the server of the pool from which this one replicates, even if replication is stopped. A
-    /// source that nobody has named means nothing: a primary can replicate from outside.
+    /// source that the file does not name means nothing: a primary can replicate from outside.
     pub(super) fn source(&self, index: usize) -> Option<usize> {
         // With other evidence, no answer would correct a stored source.
         let word = self.servers[index]

@@ -49,7 +49,7 @@ impl Facts<'_> {
             let is_reported = rival
                 .answer
                 .is_some_and(|answer| answer.report.term.is_some());
-            // Without an election, anybody can start a higher term: in a drill, or on a copy.
+            // Without an election, any server can start a higher term: in a drill, or on a copy.
             let may_displace = self.evidence == Some(Evidence::Election)
                 || match (rival.is_backup && !voice.is_backup, rival.origin) {
                     (true, _) => !has_writes && self.followers(other) > self.followers(index),
