@@ -129,8 +129,14 @@ fn tracked_reason<A: Address, T: Tables<A>>(
             }
         }
         (reason, marks) = match (found, flags.intersects(Flags::RST)) {
-            (Match::Exact, true) => (Reason::ResetRelayed, Progress::RESET),
-            (Match::InWindow, true) => (Reason::ResetRelayed, Progress::INEXACT_RESET),
+            (Match::Exact, true) => (
+                Reason::ResetRelayed,
+                Progress::RESET.with(Progress::END_SEEN),
+            ),
+            (Match::InWindow, true) => (
+                Reason::ResetRelayed,
+                Progress::INEXACT_RESET.with(Progress::END_SEEN),
+            ),
             (Match::Exact | Match::InWindow, false) => (Reason::Closing, marks),
             // If the server accepted this segment, it would close its socket unnoticed.
             (Match::None, _) if is_guarded && is_from_client => {

@@ -134,7 +134,7 @@ pub fn mark_fin<A: Address, T: Tables<A>>(tables: &T, key: &FlowKey<A>, number: 
     };
     let (direction, sees_replies) = (flow.direction(), target.mode().sees_replies());
     update_progress(tables, (key, &flow), &target, &entry, |progress| {
-        fin_progress(direction, sees_replies, number, progress)
+        fin_progress(direction, sees_replies, number, progress).with(Progress::END_SEEN)
     });
     true
 }

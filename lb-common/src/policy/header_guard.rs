@@ -60,7 +60,10 @@ pub(crate) fn check_client_segment<A: Address>(
     } else if flow.last_seen.is_after(now.minus(HALF_CLOSED_MAX)) {
         Reason::Forward
     } else {
-        return (Reason::CutOff, Progress::INEXACT_RESET);
+        return (
+            Reason::CutOff,
+            Progress::INEXACT_RESET.with(Progress::END_SEEN),
+        );
     };
     (reason, Progress(0))
 }

@@ -88,7 +88,8 @@ pub fn find_pending_header<A: Address, T: Tables<A>>(
         .add_progress(Progress::DOUBTED)
         .contains(Progress::DOUBTED);
     if flow.direction() == Direction::Reply && segment.flags.intersects(Flags::ACK) {
-        if is_second && !forward.add_progress(Progress::INEXACT_RESET).is_closed() {
+        let marks = Progress::INEXACT_RESET.with(Progress::END_SEEN);
+        if is_second && !forward.add_progress(marks).is_closed() {
             forward.record_change();
             let client = flow.client_address(&segment.key);
             connection_count::count_closed(tables, target.service, flow.target(), client);

@@ -108,12 +108,14 @@ impl Progress {
     pub const INEXACT_RESET: Self = Self(8192 | Self::RESET.0);
     /// Only in PENDING: the client has left this server, and the flow only reserves its source port.
     pub const ABANDONED: Self = Self(16384);
+    /// This balancer has seen a FIN or a reset itself, so the other balancers depend on its report.
+    pub const END_SEEN: Self = Self(32768);
 
-    /// Returns [`Self::CLIENT_FIN`] for a FIN that the server will acknowledge with this number. The
+    /// Returns the marks for a client's FIN that the server will acknowledge with this number. The
     /// upper half of the marks stores the lower half of the number.
     #[inline(always)]
     pub const fn client_fin(acknowledgment: u32) -> Self {
-        Self(Self::CLIENT_FIN.0 | acknowledgment << 16)
+        Self(Self::CLIENT_FIN.0 | Self::END_SEEN.0 | acknowledgment << 16)
     }
 
     /// Returns true if the client has sent its FIN, and the server acknowledges it with this number.

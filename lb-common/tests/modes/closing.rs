@@ -64,6 +64,7 @@ fn one_matching_number_of_a_rst_closes_the_connection<A: Family>() {
     ] {
         let (tables, _) = established::<A>(mode);
         let _ = receive(&tables, &segment(&key::<A>(), flags, numbers, 0));
+        let expected = expected.with(Progress::END_SEEN);
         assert_eq!(progress(&tables), expected, "{mode:?} {numbers:?}");
         assert_eq!(tables.connections_of(ID), 0);
     }

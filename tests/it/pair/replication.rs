@@ -470,6 +470,26 @@ mod variants {
     }
 
     #[test]
+    fn the_active_balancer_learns_of_fins_that_only_pass_the_standby() {
+        privileged!();
+        /// The roles follow the sweeps and the status messages, which each come once a second.
+        const ROLE_TIME: Duration = Duration::from_secs(3);
+        let mut pair = ReplicatingPair::start(Hook::Tc, Family::V4, "nat");
+        let mut connections = pair.open(4);
+        pair.wait_until_replicated(0, 4);
+        thread::sleep(ROLE_TIME);
+        move_vip(&pair.lab, pair.lab.nodes(), pair.family, 1);
+        connections.send();
+        assert_eq!(connections.count_answers(), (4, 0));
+        drop(connections);
+        for balancer in &mut pair.balancers {
+            let have_ended = |status: &Status| open_connections(status) == 0;
+            let status = balancer.wait_for_status("no connection", WAIT_TIMEOUT, have_ended);
+            status.unwrap();
+        }
+    }
+
+    #[test]
     fn connections_that_end_unnoticed_are_not_counted_after_a_failover() {
         privileged!();
         const COUNT: usize = 100;

@@ -16,13 +16,15 @@ const OPEN: Progress = Progress(0);
 /// The client has sent a FIN.
 const CLIENT_FIN: Progress = Progress::client_fin(1002);
 /// The server has sent a FIN, before the client.
-const SERVER_FIN_FIRST: Progress = Progress::SERVER_FIN.with(Progress::SERVER_CLOSED_FIRST);
+const SERVER_FIN_FIRST: Progress = Progress::SERVER_FIN
+    .with(Progress::SERVER_CLOSED_FIRST)
+    .with(Progress::END_SEEN);
 /// Both have sent a FIN, the client first.
 const CLOSED: Progress = CLIENT_FIN.with(Progress::SERVER_FIN);
 /// Both have sent a FIN, the server first.
 const CLOSED_BY_SERVER: Progress = CLIENT_FIN.with(SERVER_FIN_FIRST);
 /// One end has sent a RST.
-const RESET: Progress = Progress::RESET;
+const RESET: Progress = Progress::RESET.with(Progress::END_SEEN);
 
 /// TCP options: two NOPs and a timestamp, as in nearly all packets.
 const TIMESTAMP: [u8; 12] = [1, 1, 8, 10, 0, 1, 2, 3, 4, 5, 6, 7];
@@ -341,7 +343,7 @@ fn closing() -> Vec<Row> {
         step(
             "the server may ignore a RST that is ahead of its last ACK",
             Reason::ResetRelayed,
-            [OPEN, Progress::INEXACT_RESET],
+            [OPEN, Progress::INEXACT_RESET.with(Progress::END_SEEN)],
             client(RST).numbers(2001, 0),
             TO_SERVER,
         ),

@@ -94,7 +94,7 @@ fn arriving() -> Vec<Row> {
             open(),
             client(RST),
             Reason::ResetRelayed,
-            progressed(Progress::RESET),
+            progressed(Progress::RESET.with(Progress::END_SEEN)),
         ),
         row(
             "after a reset of the connections of a local server, the client gets a RST with the right numbers",
@@ -113,7 +113,9 @@ fn leaving() -> Vec<Row> {
         let row = row(description, given, packet.build()).delivers(reason, frame, then);
         row.at_egress()
     };
-    let server_first = Progress::SERVER_FIN.with(Progress::SERVER_CLOSED_FIRST);
+    let server_first = Progress::SERVER_FIN
+        .with(Progress::SERVER_CLOSED_FIRST)
+        .with(Progress::END_SEEN);
     let untouched = |description: &str, given: TableState, packet: Tcp| {
         let row = row(description, given, packet.build()).passes(Reason::NotOurs);
         row.at_egress()

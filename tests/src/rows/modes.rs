@@ -25,7 +25,9 @@ pub(super) const TO_SERVER_DIRECTLY: Leg = Leg {
 };
 
 /// Progress of a closed connection if its replies do not pass through the balancer.
-const CLOSED: Progress = Progress::CLIENT_FIN.with(Progress::SERVER_FIN);
+const CLOSED: Progress = Progress::CLIENT_FIN
+    .with(Progress::SERVER_FIN)
+    .with(Progress::END_SEEN);
 
 pub(super) fn rows() -> Vec<Row> {
     [
@@ -111,7 +113,9 @@ fn nics() -> Vec<Row> {
     let fin = segment(FROM_SERVER, FIN | ACK).numbers(5001, 1001);
     let mut closing = client_on_other_nic.clone();
     let (forward, _) = closing.pair();
-    let server_first = Progress::SERVER_FIN.with(Progress::SERVER_CLOSED_FIRST);
+    let server_first = Progress::SERVER_FIN
+        .with(Progress::SERVER_CLOSED_FIRST)
+        .with(Progress::END_SEEN);
     let flows = &mut closing.connections.flows;
     let flow = flows.get_mut(&forward.0).expect("the flow exists");
     *flow = flow.with_progress(server_first);
@@ -282,7 +286,7 @@ fn modes_without_replies(mode: Mode, server: &str) -> Vec<Row> {
             open(no_marks),
             client(RST | ACK),
             Reason::ResetRelayed,
-            open(Progress::RESET),
+            open(Progress::RESET.with(Progress::END_SEEN)),
         ),
         step(
             "a SYN with the ports of a closed connection to the server opens a new one",

@@ -268,7 +268,11 @@ impl<A: Family> Rows<A> {
                 Reason::CutOff,
                 reset.build(),
                 self.tables()
-                    .progressed(Progress::DOUBTED.with(Progress::INEXACT_RESET))
+                    .progressed(
+                        Progress::DOUBTED
+                            .with(Progress::INEXACT_RESET)
+                            .with(Progress::END_SEEN),
+                    )
                     .translate(),
             ),
         ]
@@ -358,8 +362,11 @@ impl<A: Family> Rows<A> {
         let ordinary = || self.tables().established().translate::<A>();
         let (acknowledged, ack) = (Self::server(ACK, FIRST), Self::client(ACK, FIRST));
         let closing = self.pending(
-            self.tables()
-                .progressed(Progress::SERVER_FIN.with(Progress::SERVER_CLOSED_FIRST)),
+            self.tables().progressed(
+                Progress::SERVER_FIN
+                    .with(Progress::SERVER_CLOSED_FIRST)
+                    .with(Progress::END_SEEN),
+            ),
             0,
         );
         vec![

@@ -63,7 +63,8 @@ pub enum Excluded<'a> {
     /// Open connections that the balancers with these table IDs have reported. If several balancers
     /// forward packets, a FIN may reach only this one, so closing connections are still reported.
     OpenFrom(&'a [u32]),
-    /// All connections that other balancers have reported.
+    /// Connections that other balancers have reported, unless their FIN or RST has passed this one. The
+    /// roles follow the traffic with a delay, and only that of clients.
     Replicated,
 }
 
@@ -76,7 +77,7 @@ impl Excluded<'_> {
                 origin.is_some_and(|origin| tables.contains(&origin))
                     && reported_progress(flow.progress()) == Progress(0)
             }
-            Self::Replicated => origin.is_some(),
+            Self::Replicated => origin.is_some() && !flow.progress().contains(Progress::END_SEEN),
         }
     }
 }
