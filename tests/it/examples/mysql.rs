@@ -95,7 +95,7 @@ fn check_failover(database: Database) {
         site.balancer
             .lb(&["explain", "10.87.0.12"])
             .unwrap()
-            .contains("accepts writes, but still has a server of the pool as its source")
+            .contains("accepts writes, but still has a replication source")
     };
     assert!(wait_until(WAIT_TIMEOUT, is_explained), "{}", site.logs());
     expect_targets(&mut site, &[1], &[2]);

@@ -97,10 +97,10 @@ impl Agent {
         })
     }
 
-    pub(crate) fn testimonies(&self) -> BTreeMap<PoolName, Testimony> {
+    pub(crate) fn testimonies(&self, now: Instant) -> BTreeMap<PoolName, Testimony> {
         let clusters = self.pools.values().filter(|pool| pool.is_cluster());
         clusters
-            .map(|pool| (pool.name.clone(), pool.testimony()))
+            .map(|pool| (pool.name.clone(), pool.testimony(now)))
             .collect()
     }
 

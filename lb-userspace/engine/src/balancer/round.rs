@@ -68,7 +68,7 @@ impl Balancer {
             draining: draining.into_iter().map(DrainingTarget::from).collect(),
             digests: Arc::clone(&coordination.digests),
             leaders: agent.leaders(),
-            clusters: agent.testimonies(),
+            clusters: agent.testimonies(clock.now),
             choices: agent.first_choices(),
             choices_since_ms: coordination.choices_since_ms(clock),
         };

@@ -256,7 +256,9 @@ impl Pool {
         };
         match report {
             WatchReport::Role(role) => self.record_watched_role(now, index, role),
-            WatchReport::SentinelLeader(leader) => self.record_sentinel(now, index, Some(leader)),
+            WatchReport::SentinelLeader(sender, leader) => {
+                self.record_sentinel(now, index, Some((sender, leader)))
+            }
             WatchReport::NoSentinel => self.record_sentinel(now, index, None),
             WatchReport::Disconnected(reason) => self.record_lost_watch(now, index, reason),
         }
@@ -281,14 +283,14 @@ impl Pool {
         &mut self,
         now: Instant,
         index: usize,
-        message: Option<SentinelLeader>,
+        message: Option<(String, SentinelLeader)>,
     ) -> Vec<Action> {
         let (mut actions, member) = (Vec::new(), &mut self.members[index]);
         member.watch = Some(Ok(()));
-        if let Some(message) = message {
+        if let Some((sender, message)) = message {
             self.leadership
                 .sentinels
-                .add(now, member.server.address, message);
+                .add(now, member.server.address, sender, message);
         }
         self.update_leader(now, None, &mut actions);
         actions

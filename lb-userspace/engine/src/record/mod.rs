@@ -117,6 +117,10 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
+    pub(crate) const fn defeat(&self) -> Option<&Defeat> {
+        self.defeat.as_ref()
+    }
+
     pub(crate) const fn has_history(&self) -> bool {
         self.changes > 0
     }
@@ -178,7 +182,8 @@ pub(crate) struct Word {
     /// When it first made that claim. `None` until the record is saved.
     pub(crate) since_unix_ms: Option<u64>,
     pub(crate) standing: Standing,
-    /// Its node ID, and that of the server from which it replicates.
+    /// Its node ID, and that of the server from which it replicates. A writable replica that changes to an
+    /// unknown source keeps the previous one here.
     pub(crate) node: Option<String>,
     pub(crate) source: Option<String>,
     pub(crate) promotion: Promotion,
@@ -206,7 +211,7 @@ impl Word {
     }
 
     pub(crate) const fn defeat(&self) -> Option<&Defeat> {
-        self.standing.defeat.as_ref()
+        self.standing.defeat()
     }
 }
 
@@ -214,9 +219,13 @@ impl Word {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Testimony {
-    /// Its leader, if that has passed the last check.
+    /// Its leader, if that has passed the last check, and this check is recent.
     pub(crate) leader: Option<Claim>,
     pub(crate) leader_since_unix_ms: Option<u64>,
+    /// See [`Record::is_stand_in`]. Releases up to 0.4.0 lack this.
+    pub(crate) is_stand_in: bool,
+    /// True if the leader is no stand-in, and most members follow it. Releases up to 0.4.0 lack this.
+    pub(crate) has_majority: bool,
     /// The servers that have ever lost. Release 0.3.0 lacks this.
     pub(crate) standings: Option<Vec<(SocketAddr, Standing)>>,
     /// The present addresses of its named servers. Release 0.3.0 lacks this.

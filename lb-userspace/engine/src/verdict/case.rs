@@ -11,7 +11,7 @@ use super::answer::{Age, Answer};
 use super::parts::Company;
 use super::sentinels::{Sentinels, Vote};
 use crate::event::Role;
-use crate::record::{Claim, Record, Word};
+use crate::record::{Claim, Record, Word, are_related};
 
 /// Who has named a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +42,8 @@ pub(crate) struct Voice<'a> {
     pub(crate) is_in_use: bool,
     pub(crate) is_unchecked: bool,
     pub(crate) has_passed: bool,
+    /// True if the same process has answered ever since it last led or followed.
+    pub(crate) has_stayed: bool,
     /// True if this host has not been able to check it for too long.
     pub(crate) is_overdue: bool,
     /// True if its open connections may still work, even if it is DOWN.
@@ -51,6 +53,8 @@ pub(crate) struct Voice<'a> {
     pub(crate) company: Company,
     /// The balancer whose word stands in `answer`, because this one gets no answer.
     pub(crate) heard_by: Option<IpAddr>,
+    /// True if a peer writes to it, and sees most members follow it.
+    pub(crate) has_majority_at_peer: bool,
     /// Since when it has had the writes of this balancer or of a peer, in Unix time.
     pub(crate) has_writes_since: Option<u64>,
 }
@@ -70,6 +74,10 @@ pub(crate) struct Case<'a> {
     /// The server of `record.leader`, and the start of its last check as the leader.
     pub(crate) last_leader: Option<usize>,
     pub(crate) last_led: Option<Instant>,
+    /// The last server that has lost the writes.
+    pub(crate) previous_writer: Option<SocketAddr>,
+    /// When `writer` last changed.
+    pub(crate) selected_at: Instant,
     /// When a peer last told of a defeat or of its end.
     pub(crate) told_at: Option<Instant>,
     /// True until each server has had its first check.
@@ -90,7 +98,7 @@ pub(super) struct Facts<'a> {
     /// The server that the vote names.
     pub(super) voted: Option<usize>,
     /// When a claim, the vote or the word of a peer last changed in a way that concerns the leader.
-    changed_at: Option<Instant>,
+    pub(super) changed_at: Option<Instant>,
 }
 
 impl<'a> Deref for Facts<'a> {
@@ -274,6 +282,16 @@ impl<'a> Facts<'a> {
             .filter(|answer| answer.asked >= since(answer) + time)
     }
 
+    /// Returns the servers without their second addresses, and without those that the cluster has removed.
+    pub(super) fn members(&self) -> impl Iterator<Item = usize> + Clone {
+        self.all()
+            .filter(|&index| self.aliases[index].is_none() && !self.servers[index].is_removed)
+    }
+
+    pub(super) fn is_named(&self, index: usize) -> bool {
+        self.servers[index].origin == Origin::Named
+    }
+
     pub(super) fn is_voter(&self, index: usize) -> bool {
         self.voters.binary_search(&index).is_ok()
     }
@@ -341,6 +359,8 @@ impl<'a> Facts<'a> {
                 .is_some_and(|answer| answer.identity.cluster.is_none())
         };
         let is_together = self.cluster(replica) == self.cluster(leader)
+            || self.servers[replica].is_backup
+                && are_related(self.cluster(replica), self.cluster(leader))
             || report.leader.is_some() && has_no_identity(replica) && has_no_identity(leader);
         replica != leader && is_replica && has_its_term && names_it && is_together
     }
@@ -361,6 +381,12 @@ impl<'a> Facts<'a> {
             .iter()
             .filter(|&&voter| self.follows(voter, leader))
             .count()
+    }
+
+    /// Returns true if a leader and its followers are most of the members.
+    pub(super) fn has_majority(&self, leader: usize) -> bool {
+        let followers = self.members().filter(|&other| self.follows(other, leader));
+        2 * (followers.count() + 1) > self.members().count()
     }
 
     /// Returns the number of voters that answer in the cluster of a server.

@@ -1,6 +1,7 @@
 //! Decides which claim to lead wins.
 //!
 //! 1. The leader of named servers that have long been a healthy cluster wins, whatever else is known.
+//!    Against a stand-in, so does a leader that a peer sees most members follow.
 //! 2. A claim is refused if a present answer shows a newer leader, if it has lost before, or if nothing
 //!    shows that its server belongs to the cluster.
 //! 3. The remaining claims are ranked. If the best two are equal, there is no leader: it is better to
@@ -50,9 +51,20 @@ impl Facts<'_> {
     /// except in a pool without roles.
     pub(super) fn judge_claims(&self) -> Vec<(usize, Reason)> {
         let claimants = Vec::from_iter(self.all().filter(|&index| self.claims(index)));
-        if let Some(leader) = self.healthy_leader(&claimants) {
+        let healthy = self
+            .healthy_leader(&claimants)
+            .map(|leader| (leader, Merit::HealthyCluster));
+        // Peers do not hear of a stand-in's wins, so the balancers would go on writing to two servers.
+        let of_peer = claimants.iter().find(|&&index| {
+            self.record.is_stand_in
+                && self.last_leader != Some(index)
+                && self.servers[index].has_majority_at_peer
+                && self.role(index) == Role::Leader
+        });
+        if let Some((leader, merit)) = healthy.or(of_peer.map(|&leader| (leader, Merit::HasWrites)))
+        {
             let reason = |index| match self.is_with(index, leader) {
-                true => Reason::Leads(Merit::HealthyCluster),
+                true => Reason::Leads(merit),
                 false => Reason::Beside(leader),
             };
             return claimants
@@ -118,7 +130,7 @@ impl Facts<'_> {
     /// discovered server may get writes then, although the cluster is not healthy yet.
     fn leader_of_all_named(&self, claimants: &[usize]) -> Option<usize> {
         claimants.iter().copied().find(|&index| {
-            self.servers[index].origin == Origin::Named
+            self.is_named(index)
                 && self.voters.len() > 1
                 && self.followers(index) + 1 == self.voters.len()
         })
@@ -130,6 +142,19 @@ impl Facts<'_> {
             .iter()
             .copied()
             .find(|&index| self.is_voter(index) && self.role(index) == Role::Leader)?;
+        // News from other servers or peers can depose the leader, but cannot prolong its wait.
+        let (previous, selected_at) = (self.previous_writer, self.selected_at);
+        let contested = match self.writer {
+            Some(writer) if self.is_with(writer, leader) => {
+                self.changed_at.filter(|&at| at >= selected_at)
+            }
+            _ => (previous == Some(self.servers[leader].address)).then_some(selected_at),
+        };
+        let changes = self
+            .voters
+            .iter()
+            .filter_map(|&voter| Some(self.present(voter)?.since));
+        let settled = changes.chain(contested).max().map(|at| at + SETTLE_TIME);
         let is_healthy = |&voter: &usize| {
             let is_in_place = match self.evidence {
                 Some(_) => {
@@ -139,7 +164,9 @@ impl Facts<'_> {
             };
             is_in_place
                 && self.servers[voter].has_passed
-                && self.steady(voter, SETTLE_TIME).is_some()
+                && self
+                    .present(voter)
+                    .is_some_and(|answer| Some(answer.asked) >= settled)
         };
         self.voters.iter().all(is_healthy).then_some(leader)
     }
@@ -219,8 +246,13 @@ impl Facts<'_> {
             && self.is_voter(other)
             && self.followers(index) == 0
             && 2 * (self.followers(other) + 1) > self.voters.len().max(2);
+
         let support = |leader| (self.size(leader), self.followers(leader));
-        is_stand_in && (support(other) > support(index) || voice.is_backup && !rival.is_backup)
+        is_stand_in
+            && (support(other) > support(index)
+                || voice.is_backup
+                    && !rival.is_backup
+                    && are_related(self.cluster(index), self.cluster(other)))
             || is_deserted && rival.has_writes_since.is_none()
     }
 
@@ -238,6 +270,7 @@ impl Facts<'_> {
             // With a newer term, the old leader has already been replaced.
             _ if !voice.is_up && !is_newer => Some(Wait::Rise),
             _ if self.has_claimed_beside(index) && self.may_return(index) => Some(Wait::LastLeader),
+            _ if voice.is_backup && self.may_have_successor(index) => Some(Wait::LastLeader),
             _ if self.is_apart_from_election(index) => Some(Wait::LastLeader),
             _ => None,
         }
@@ -263,6 +296,19 @@ impl Facts<'_> {
             && self.all().any(waits)
     }
 
+    /// Returns true if the last leader has stepped down, and not all other servers were asked since. Its
+    /// successor may have the same term as this server.
+    fn may_have_successor(&self, index: usize) -> bool {
+        let Some(last) = self.last_leader.filter(|&last| self.follows(last, index)) else {
+            return false;
+        };
+        let stepped_down = self.present(last).map(|answer| answer.since);
+        let others = self.all().filter(|&other| other != last && other != index);
+        others
+            .filter_map(|other| self.present(other))
+            .any(|answer| Some(answer.asked) < stepped_down)
+    }
+
     /// Returns true if the last leader may only be restarting, or its larger cluster may be electing
     /// another one.
     fn may_return(&self, index: usize) -> bool {
@@ -272,15 +318,8 @@ impl Facts<'_> {
                 let is_planned = self.present(last).is_some()
                     && !self.are_apart(last, index)
                     && !self.servers[index].is_backup;
-                // Its real successor may have the same term, and may not have been asked yet.
-                let stepped_down = self.present(last).map(|answer| answer.since);
-                let mut answers = self
-                    .all()
-                    .filter(|&other| other != last)
-                    .filter_map(|other| self.present(other));
-                let follows = self.follows(last, index)
-                    && answers.all(|answer| Some(answer.asked) >= stepped_down);
-                let is_gone = self.role(last) != Role::Leader && !follows && !is_planned;
+                let is_gone =
+                    self.role(last) != Role::Leader && !self.follows(last, index) && !is_planned;
                 (self.now < led + SETTLE_TIME || self.size(last) > self.size(index))
                     && !self.is_with(index, last)
                     && is_gone

@@ -25,6 +25,11 @@ pub(crate) fn decide(case: Case<'_>) -> Ruling {
             && reasons.contains(&Some(Reason::Waits(Wait::Check)))
             && !facts.all().any(is_used),
         is_stand_in,
+        has_plain_reads: leader.is_some_and(|leader| {
+            let named = claimants.iter().filter(|&&index| facts.is_named(index));
+            facts.is_lone_spare(leader) && !facts.is_named(leader)
+                || is_stand_in && facts.followers(leader) == 0 && !named.eq([&leader])
+        }),
         cluster: facts.select_cluster(leader, &reasons),
         is_list_current: facts.is_list_current(),
         facts: &facts,
@@ -39,6 +44,7 @@ pub(crate) fn decide(case: Case<'_>) -> Ruling {
         verdicts,
         leader,
         is_stand_in,
+        has_majority: !is_stand_in && leader.is_some_and(|leader| facts.has_majority(leader)),
         left_behind: facts.left_behind(),
         vote: facts.vote.clone(),
     }
@@ -132,6 +138,9 @@ struct Decision<'a> {
     reasons: Vec<Option<Reason>>,
     leader: Option<usize>,
     is_stand_in: bool,
+    /// True if no named server follows a doubtful leader, and a plain balancer would not write to it. It
+    /// then proves nothing against the named replicas.
+    has_plain_reads: bool,
     /// True if another part has appeared beside the nodes in use. Their next checks show whether it has
     /// joined them. Until then, either could be the wrong one.
     awaits_part: bool,
@@ -179,6 +188,15 @@ impl Decision<'_> {
             {
                 (reason, Usability::Down)
             }
+            (None, _)
+                if is_replica
+                    && self.has_plain_reads
+                    && facts.is_named(index)
+                    && facts.defeat(index).is_none()
+                    && !is_removed =>
+            {
+                (Reason::Follows(Link::Unproven), Usability::Up)
+            }
             (None, _) if is_standby && !is_replica => (Reason::NoClaim, Usability::Up),
             (None, _) if is_standby => {
                 let link = self
@@ -203,7 +221,7 @@ impl Decision<'_> {
             _ => facts.term(index),
         };
         let is_suspect = match reason {
-            Reason::Leads(_) => facts.is_lone_spare(index),
+            Reason::Leads(_) => facts.is_lone_spare(index) || self.has_plain_reads,
             Reason::Follows(link) => link == Link::OtherHistory,
             Reason::Lost(_) => false,
             _ => {

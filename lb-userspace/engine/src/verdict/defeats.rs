@@ -2,6 +2,8 @@
 
 use super::case::Facts;
 use super::{SETTLE_TIME, STEADY_TIME};
+
+use crate::event::Role;
 use crate::record::{Claim, Defeat, cluster_name};
 
 impl Facts<'_> {
@@ -28,18 +30,24 @@ impl Facts<'_> {
         // After a restore, a term can be new although it is below the one that has lost.
         let has_new_term =
             !is_unrelated && defeat.winner.term < claim.term && claim.term < defeat.claim.term;
-        // A backup server displaces no working leader, even if a peer that had lost its way has used it.
+        // A backup server or a stranger displaces no working leader, even if a peer has used it.
         // But an agent that has only just met its leader may have missed the loss of the whole site.
         let is_drill = self.last_leader == Some(index)
             && self
                 .present(index)
                 .is_some_and(|answer| Some(answer.since + SETTLE_TIME) <= self.told_at)
             && self.writer == Some(index)
-            && self.followers(index) > 0
-            && (self.index_at(defeat.winner.address)).is_some_and(|winner| {
+            && self.is_followed(index)
+            && (self.index_at(defeat.winner.address)).is_none_or(|winner| {
                 self.servers[winner].is_backup && !self.servers[index].is_backup
+                    || self.servers[winner].is_removed
+                    || !self.is_named(winner) && !self.is_member(winner)
             });
+        // A replica was only a stranger while the pool had that leader.
+        let is_obsolete =
+            claim.role == Role::Replica && self.index_at(defeat.winner.address).is_none();
         let has_ended = has_support
+            || is_obsolete
             || is_drill
             || has_new_term
             || is_mutual() == Some(true)
@@ -74,7 +82,6 @@ impl Facts<'_> {
         self.index_at(winner.address).is_some_and(|other| {
             self.steady(other, STEADY_TIME).is_some_and(|answer| {
                 self.follows(other, index)
-                    || self.lacks_majority(other) && self.is_followed(index)
                     || winner.cluster.is_some() && answer.identity.cluster != winner.cluster
                     || answer.report.term.is_some() && answer.report.term < winner.term
             })

@@ -134,7 +134,7 @@ pub(crate) enum Reason {
     Beside(usize),
     /// Another claim is just as good.
     Conflict,
-    /// The file does not name it, and no named server follows it.
+    /// The file does not name it or the cluster has removed it, and too few members follow it.
     Uninvited,
     /// Another balancer writes to it, and this one does not reach it.
     Unreachable(IpAddr),
@@ -183,7 +183,7 @@ pub(crate) enum Link {
     /// It has the same database in a cluster with another name, as in a standby site. It is the
     /// last choice for reads.
     OtherSite,
-    /// It accepts writes, and its replication is stopped. It gets neither writes nor reads.
+    /// It accepts writes, and its replication is stopped. Beside a leader, it gets no reads.
     Stopped,
 }
 
@@ -232,6 +232,8 @@ pub(crate) struct Ruling {
     pub(crate) leader: Option<usize>,
     /// See [`crate::record::Record::is_stand_in`].
     pub(crate) is_stand_in: bool,
+    /// True if the leader is no stand-in, and most members follow it.
+    pub(crate) has_majority: bool,
     /// The discovered servers whose cluster the named ones have left.
     pub(crate) left_behind: Vec<usize>,
     pub(crate) vote: Option<Vote>,

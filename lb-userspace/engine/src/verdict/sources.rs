@@ -72,7 +72,10 @@ impl Facts<'_> {
         if self.is_astray(index, leader) {
             return Link::OtherHistory;
         }
-        let fitting = match self.has_unknown_source(index) {
+        let has_other_leader = self.evidence == Some(Evidence::Election)
+            && self.present(index).is_some()
+            && leader.is_some_and(|leader| !self.follows(index, leader));
+        let fitting = match has_other_leader || self.has_unknown_source(index) {
             true => Link::Unproven,
             false => Link::Current,
         };
@@ -83,9 +86,9 @@ impl Facts<'_> {
         };
         let (report, has_lock) = (&answer.report, evidence == Evidence::Lock);
         if answer.confirmed == Role::Leader && !report.has_both_roles {
-            return Link::Stopped;
+            return leader.map_or(Link::Disconnected, |_| Link::Stopped);
         }
-        let is_named = self.servers[index].origin == Origin::Named;
+        let is_named = self.is_named(index);
         let terms = report
             .term
             .zip(leader.map_or(self.record.term, |leader| self.term(leader)));
@@ -123,7 +126,7 @@ impl Facts<'_> {
             && other_source == report.node_id.as_ref()
             && self.present(leader).is_some()
             || self.servers[index].origin == Origin::Found && self.has_unknown_source(index);
-        let is_ahead = has_lock && terms.is_some_and(|(own, term)| own > term);
+        let is_ahead = (has_lock || !is_named) && terms.is_some_and(|(own, term)| own > term);
         if is_ahead
             || has_other_history
             || (has_other_term || other_source.is_some()) && self.all().any(is_its_leader)
@@ -158,7 +161,6 @@ impl Facts<'_> {
     /// Returns true for a discovered replica that follows another leader than all named replicas of its
     /// cluster, while no leader shows which is right. A plain balancer would only read from the named ones.
     fn is_astray(&self, index: usize, leader: Option<usize>) -> bool {
-        let is_named = |other: usize| self.servers[other].origin == Origin::Named;
         let course = |other: usize| {
             let report = &self.present(other)?.report;
             Some((
@@ -169,7 +171,7 @@ impl Facts<'_> {
             ))
         };
         let mut named = self.voters.iter().copied().filter(|&other| {
-            is_named(other)
+            self.is_named(other)
                 && self.role(other) == Role::Replica
                 && self.cluster(other) == self.cluster(index)
                 && !self.servers[other].is_removed
@@ -177,8 +179,8 @@ impl Facts<'_> {
                     .present(other)
                     .is_some_and(|answer| !answer.report.is_disconnected)
         });
-        !is_named(index)
-            && leader.is_none_or(|leader| self.record.is_stand_in && !is_named(leader))
+        !self.is_named(index)
+            && leader.is_none_or(|leader| self.record.is_stand_in && !self.is_named(leader))
             && named.clone().next().is_some()
             && !named.any(|other| {
                 course(other) == course(index)

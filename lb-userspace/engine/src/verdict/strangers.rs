@@ -13,17 +13,24 @@ impl Facts<'_> {
         let voice = &self.servers[index];
         let has_led = self.last_leader == Some(index);
         let is_named_rival = |&other: &usize| {
-            self.servers[other].origin == Origin::Named
+            self.is_named(other)
                 && self.role(other) == Role::Leader
                 && self.defeat(other).is_none()
+                && (!has_led
+                    || are_related(self.cluster(other), self.cluster(index))
+                    || 2 * self.size(other) >= self.voters.len())
         };
         let was_member = self.is_member(index);
+        let is_connected = |other| {
+            self.present(other)
+                .is_some_and(|it| !it.report.is_disconnected)
+        };
         // A member that a search has found may have moved to another cluster, and so may one named server
         // of several.
         let followers = self.voters.iter().filter(|&&voter| {
             self.follows(voter, index)
                 && self.role(voter) == Role::Replica
-                && (was_member || self.servers[voter].origin == Origin::Named)
+                && (was_member && is_connected(voter) || self.is_named(voter))
         });
         let followers = followers.count();
         // Discovered members count against a server that was never a member, but not for it.
@@ -38,11 +45,19 @@ impl Facts<'_> {
         });
         let is_followed = followers > 0
             && (was_member || self.last_leader.is_none() || followers > dissenters.count());
+        // One follower may be a reused host, unless the file names no other server.
+        let is_outside = self.cluster(index).is_none()
+            && !was_member
+            && followers < 2
+            && (voice.origin == Origin::Listed
+                || self.all().filter(|&other| self.is_named(other)).count() > 1)
+            && self.insiders().next().is_some()
+            && !self.is_inside(index);
         let is_known =
             self.record.cluster.is_none() || self.cluster(index) == self.record.cluster.as_ref();
         let is_elsewhere = |other: usize| {
-            (self.servers[other].origin == Origin::Named
-                || self.cluster(other) == self.record.cluster.as_ref())
+            (self.is_named(other)
+                || self.is_member(other) && self.cluster(other) == self.record.cluster.as_ref())
                 && self.role(other) != Role::Unknown
                 && self.cluster(other) != self.cluster(index)
         };
@@ -50,13 +65,19 @@ impl Facts<'_> {
             // A plain balancer would not write to it either.
             Origin::Named if voice.is_removed && !has_led && followers == 0 => !claimants
                 .iter()
-                .any(|&other| other != index && self.servers[other].origin == Origin::Named),
+                .any(|&other| other != index && self.is_named(other)),
             Origin::Named => true,
-            _ if self.voted == Some(index) || voice.heard_by.is_some() || is_followed => true,
-            _ if !is_known && self.record.leader.is_some() && self.all().any(is_elsewhere) => false,
+            _ if self.voted == Some(index) || voice.heard_by.is_some() => true,
+            _ if is_outside => false,
+            _ if is_followed => true,
+            _ if self.cluster(index) != self.record.cluster.as_ref()
+                && self.all().any(is_elsewhere) =>
+            {
+                false
+            }
             Origin::Listed => {
                 let is_named_there = |other: usize| {
-                    self.servers[other].origin == Origin::Named
+                    self.is_named(other)
                         && self.role(other) != Role::Unknown
                         && !self.are_apart(other, index)
                 };
@@ -75,7 +96,7 @@ impl Facts<'_> {
                 let follows_another = |other: usize| {
                     let report = self
                         .present(other)
-                        .filter(|_| self.servers[other].origin == Origin::Named)
+                        .filter(|_| self.is_named(other))
                         .map(|answer| &answer.report);
                     report.is_some_and(|report| {
                         report.role == Role::Replica
@@ -85,7 +106,7 @@ impl Facts<'_> {
                 };
                 let kept = self
                     .all()
-                    .filter(|&other| has_led && self.follows(other, index))
+                    .filter(|&other| has_led && self.follows(other, index) && is_connected(other))
                     .count();
                 (has_led || was_member || self.record.leader.is_none())
                     && !claimants.iter().any(is_named_rival)
@@ -94,60 +115,68 @@ impl Facts<'_> {
         }
     }
 
-    /// Returns true if more members name another leader than follow this server. So they have not elected
-    /// it, which is the only sign of a stranger in a system without an identity.
+    /// Returns the members that answer, and are known to be still in the pool's cluster.
+    fn insiders(&self) -> impl Iterator<Item = usize> + Clone {
+        self.members().filter(|&index| {
+            self.servers[index].has_stayed && self.is_member(index) && self.present(index).is_some()
+        })
+    }
+
+    /// Returns true if a server is one of the [`Self::insiders`], or is followed by one.
+    fn is_inside(&self, index: usize) -> bool {
+        self.insiders()
+            .any(|other| other == index || self.follows(other, index))
+    }
+
+    /// Returns true for a server of a system with elections and without an identity. A reused host also
+    /// claims to be elected there, so only the members' word tells it from the leader.
+    fn is_nameless(&self, index: usize) -> bool {
+        self.evidence == Some(Evidence::Election) && self.cluster(index).is_none()
+    }
+
+    /// Returns true if the members name another leader, so they have not elected this server.
     pub(super) fn lacks_majority(&self, index: usize) -> bool {
-        if self.evidence != Some(Evidence::Election) || self.cluster(index).is_some() {
+        if !self.is_nameless(index) || self.is_inside(index) {
             return false;
         }
-        let members = self.all().filter(|&other| {
-            self.aliases[other].is_none()
-                && !self.servers[other].is_removed
-                && (self.is_member(other) || self.last_leader != Some(index))
-        });
-        let dissents = |&other: &usize| {
+        let dissents = |other: usize| {
             self.present(other).is_some_and(|Answer { report, .. }| {
                 let leader = report.leader.as_ref();
                 report.role == Role::Replica
-                    && report.term != self.term(index)
                     && leader.is_some_and(|node| !self.has_node(index, node))
             })
         };
-        let followers = members.clone().filter(|&other| self.follows(other, index));
-        members.filter(dissents).count() > followers.count()
+        let dissenters = self.members().filter(|&other| {
+            dissents(other) && (self.is_member(other) || self.last_leader != Some(index))
+        });
+        let followers = self.members().filter(|&other| self.follows(other, index));
+        self.insiders().any(dissents) || dissenters.count() > followers.count()
     }
 
-    /// Returns true if `leader` has the writes only because the last leader was gone, and most named
+    /// Returns true if nothing shows that `leader` is the successor of the last leader, and most named
     /// servers are not with it.
     pub(super) fn is_stand_in(&self, leader: usize) -> bool {
         let support = match self.evidence {
             Some(_) => usize::from(self.is_voter(leader)) + self.followers(leader),
             None => self.size(leader),
         };
-        // Without an identity, only the members' word shows that they have elected it.
-        let is_nameless =
-            self.evidence == Some(Evidence::Election) && self.cluster(leader).is_none();
-        let members = self
-            .all()
-            .filter(|&other| self.aliases[other].is_none() && !self.servers[other].is_removed);
-        let followers = members.clone().filter(|&other| self.follows(other, leader));
-        if is_nameless && 2 * (followers.count() + 1) > members.count() {
-            return false;
-        }
-        let is_stranger = |last: usize| {
-            let is_unrelated = is_nameless || !self.claim(leader).is_related_to(&self.claim(last));
-            let is_gone = self.role(last) != Role::Leader && !self.follows(last, leader);
-            is_gone && (is_unrelated || self.has_claimed_beside(leader))
-                || self.record.is_stand_in && !self.are_apart(last, leader)
-        };
-        let stands_in = |last| {
+
+        let is_elected =
+            self.is_nameless(leader) && (self.is_inside(leader) || self.has_majority(leader));
+        let is_stranger = self.last_leader.is_some_and(|last| {
             if self.is_with(leader, last) {
-                self.record.is_stand_in
-            } else {
-                is_stranger(last)
+                return self.record.is_stand_in;
             }
-        };
-        self.last_leader.is_some_and(stands_in) && 2 * support <= self.voters.len()
+            let clusters = [self.record.cluster.as_ref(), self.cluster(last)];
+            let is_unrelated = clusters
+                .iter()
+                .any(|&old| !are_related(self.cluster(leader), old));
+            let was_rival = self.has_claimed_beside(leader) && !self.follows(last, leader);
+            self.is_nameless(leader)
+                || self.role(last) != Role::Leader && (is_unrelated || was_rival)
+                || self.record.is_stand_in && !self.are_apart(last, leader)
+        });
+        is_stranger && !is_elected && 2 * support <= self.voters.len()
     }
 
     /// Returns true if a server already made its claim while the last leader worked.
@@ -164,15 +193,16 @@ impl Facts<'_> {
 
     /// Returns the discovered servers that have stayed in the cluster which the named ones have left.
     pub(super) fn left_behind(&self) -> Vec<usize> {
-        let is_named = |&index: &usize| self.servers[index].origin == Origin::Named;
         let has_moved = |index: usize| {
-            self.all().filter(is_named).any(|named| {
-                self.present(named).is_some()
-                    && (self.follows(named, index)
-                        || self.follows(index, named)
-                        || self.cluster(index).is_some()
-                            && self.cluster(index) == self.cluster(named))
-            })
+            self.all()
+                .filter(|&other| self.is_named(other))
+                .any(|named| {
+                    self.present(named).is_some()
+                        && (self.follows(named, index)
+                            || self.follows(index, named)
+                            || self.cluster(index).is_some()
+                                && self.cluster(index) == self.cluster(named))
+                })
         };
         let servers = if self.have_names_moved() {
             self.all()
@@ -180,32 +210,31 @@ impl Facts<'_> {
             0..0
         };
         servers
-            .filter(|index| !is_named(index) && !has_moved(*index))
+            .filter(|&index| !self.is_named(index) && !has_moved(index))
             .collect()
     }
 
     /// Returns true if the named servers that answer have all left the cluster that the discovered servers
     /// form, as after a switch in DNS. One former member with another use is no sign of that.
     fn have_names_moved(&self) -> bool {
-        let is_named = |index: usize| self.servers[index].origin == Origin::Named;
         let old = self
             .last_leader
             .filter(|&last| self.is_member(last))
             .or(self
                 .all()
-                .find(|&index| !is_named(index) && self.role(index) != Role::Unknown));
+                .find(|&index| !self.is_named(index) && self.role(index) != Role::Unknown));
         let is_vouched = self
             .vote
             .as_ref()
             .is_some_and(|vote| vote.is_from_named_server)
-            && self.voted.is_some_and(|voted| !is_named(voted));
+            && self.voted.is_some_and(|voted| !self.is_named(voted));
         let follows_named = |old| {
             self.all().any(|other| {
-                is_named(other) && self.role(other) == Role::Leader && self.follows(old, other)
+                self.is_named(other) && self.role(other) == Role::Leader && self.follows(old, other)
             })
         };
         let Some(old) = old.filter(|&old| {
-            !is_named(old) && !self.is_starting && !is_vouched && !follows_named(old)
+            !self.is_named(old) && !self.is_starting && !is_vouched && !follows_named(old)
         }) else {
             return false;
         };
@@ -222,7 +251,7 @@ impl Facts<'_> {
                 && !has_leader(index);
             let has_other_leader = || {
                 let is_its_leader = |other: usize| {
-                    (is_named(other) || self.last_leader.is_some() && !self.is_member(other))
+                    (self.is_named(other) || self.last_leader.is_some() && !self.is_member(other))
                         && self.role(other) == Role::Leader
                         && (other == index || self.follows(index, other))
                 };
@@ -235,9 +264,19 @@ impl Facts<'_> {
                     || !self.is_member(index) && has_other_leader())
         };
         let mut named = self.all().filter(|&index| {
-            is_named(index) && self.aliases[index].is_none() && self.role(index) != Role::Unknown
+            self.is_named(index)
+                && self.aliases[index].is_none()
+                && self.role(index) != Role::Unknown
         });
-        named.clone().all(is_elsewhere)
-            && named.any(|index| self.present(index).is_some() && is_new(index))
+        let new = named
+            .clone()
+            .find(|&index| self.present(index).is_some() && is_new(index));
+        new.is_some_and(|new| {
+            named.all(|index| {
+                is_elsewhere(index)
+                    && (!self.is_member(index)
+                        || are_related(self.cluster(index), self.cluster(new)))
+            })
+        })
     }
 }

@@ -98,10 +98,8 @@ impl Facts<'_> {
                     answer.report.role == Role::Replica && answer.report.term > Some(term);
                 (is_newer && self.speaks_about(other, index)).then_some((other, answer))
             });
-        let members = self
-            .all()
-            .filter(|&other| self.aliases[other].is_none() && !self.servers[other].is_removed);
-        let has_majority = 2 * newer.clone().count() > members.count();
+
+        let has_majority = 2 * newer.clone().count() > self.members().count();
         let witnesses = newer.filter(|(_, answer)| match &answer.report.leader {
             // Without an identity, an unknown leader may be that of another cluster.
             Some(node) if self.cluster(index).is_none() => self

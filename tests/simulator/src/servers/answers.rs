@@ -114,8 +114,9 @@ impl Word {
         let (ip, epoch) = (address(self.host), self.term);
         match self.system {
             System::Redis => format!(
-                "{},26379,{sentinel:040x},{epoch},{},{ip},6379,{epoch}",
+                "{},26379,{:020x}{sentinel:020x},{epoch},{},{ip},6379,{epoch}",
                 address(sentinel),
+                self.identity,
                 self.scope_name()
             ),
             _ => self.raft_node().to_string(),

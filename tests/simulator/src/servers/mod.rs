@@ -247,6 +247,8 @@ impl Servers {
     pub(crate) fn sentinel_word(&self, host: Host) -> Option<Word> {
         let cluster = self.cluster_of(host);
         let word = Word {
+            // Each cluster has its own Sentinels, whose IDs a restore does not change.
+            identity: self.nodes[host].cluster as u64,
             scope: cluster.scope,
             ..Word::healthy(self.system, cluster.leader, cluster.leader, cluster.term)
         };

@@ -40,12 +40,14 @@ impl Pool {
             || (!member.phase.is_up() || member.is_unchecked())
                 && report.has_both_roles
                 && !report.is_disconnected;
+        let is_repointed = has_sources && !has_restarted && self.is_repointed(index, report);
+        self.members[index].has_stayed &= !has_restarted;
         self.members[index].has_restarted = false;
         let word = self.word_mut(index);
         if has_sources {
             word.promotion = word.promotion.after(report.role, may_have_restarted);
             // After a restart, MySQL only knows its source when it has reached it.
-            if report.leader.is_some() || !report.is_disconnected {
+            if (report.leader.is_some() || !report.is_disconnected) && !is_repointed {
                 word.source.clone_from(&report.leader);
             }
         }
@@ -69,6 +71,31 @@ impl Pool {
             word.since_unix_ms = None;
             self.discovery.resume();
         }
+        // If the last leader is promoted again, it has not had the writes all along.
+        if old.role == Role::Replica
+            && report.role == Role::Leader
+            && self.record.leader.as_ref() == Some(&self.members[index].server.name)
+        {
+            self.record.since_unix_ms = None;
+        }
+    }
+
+    /// Returns true if a writable replica has only changed its source, to a server that the pool lacks. A
+    /// promoted one has no source, or has taken over the last leader's channel from outside.
+    fn is_repointed(&self, index: usize, report: &RoleReport) -> bool {
+        let is_leader = |name| self.record.leader.as_ref() == Some(name);
+        let is_known = self.record.servers.iter().any(|(name, word)| {
+            word.node == report.leader || is_leader(name) && word.source == report.leader
+        });
+        let was_writable = self
+            .word(index)
+            .is_some_and(|word| word.claim.role == Role::Leader);
+        was_writable
+            && report.role == Role::Leader
+            && report.leader.is_some()
+            && report.leader != report.node_id
+            && !is_known
+            && !is_leader(&self.members[index].server.name)
     }
 
     /// Returns true if a report that may be late is newer than the stored claim of its server.
@@ -96,8 +123,12 @@ impl Pool {
             let is_found = self.members[index].server.origin == Origin::Discovered;
             match note {
                 Note::Belongs => {
+                    let member = &mut self.members[index];
+                    member.has_stayed |=
+                        !ruling.is_stand_in && member.has_passed() && !member.is_overdue;
                     let word = self.word_mut(index);
                     word.is_member = true;
+
                     if ruling.leader != Some(index) {
                         word.promotion = word.promotion.following();
                     }

@@ -76,18 +76,31 @@ impl Pool {
             Reason::NoClaim => return ("has no role".to_owned(), None),
             Reason::Belongs => return ("belongs to the cluster".to_owned(), None),
             Reason::Leads(merit) => return (self.why_it_leads(member, *merit).to_owned(), None),
-            Reason::Alias(first) => return (format!("is a second address of {}", name(*first)), None),
+            Reason::Alias(first) => {
+                return (format!("is a second address of {}", name(*first)), None);
+            }
             Reason::Waits(wait) => return (self.why_it_waits(*wait), None),
             Reason::Lost(defeat) => self.why_it_has_lost(index, defeat, &accept),
-            Reason::Follows(Link::Current | Link::Unproven | Link::Disconnected | Link::Stopped) if member.role() == Role::Leader => (
-                "accepts writes, but still has a server of the pool as its source, so it is a replica".to_owned(),
+            Reason::Follows(
+                Link::Current | Link::Unproven | Link::Disconnected | Link::Stopped,
+            ) if member.role() == Role::Leader => (
+                "accepts writes, but still has a replication source, so it is a replica".to_owned(),
                 match self.leader() {
                     Some(_) => "set read_only on it".to_owned(),
-                    None => format!("to promote it, remove its source (RESET REPLICA ALL), or run {accept}"),
+                    None => format!(
+                        "to promote it, remove its source (RESET REPLICA ALL), or run {accept}"
+                    ),
                 },
             ),
-            Reason::Follows(Link::Current | Link::Stopped) => return ("is a replica".to_owned(), None),
-            Reason::Follows(Link::Unproven) => return ("is a replica, but nothing shows that it follows the leader".to_owned(), None),
+            Reason::Follows(Link::Current | Link::Stopped) => {
+                return ("is a replica".to_owned(), None);
+            }
+            Reason::Follows(Link::Unproven) => {
+                return (
+                    "is a replica, but nothing shows that it follows the leader".to_owned(),
+                    None,
+                );
+            }
             Reason::Follows(Link::Disconnected) => (
                 "receives nothing from the leader, so it is the last choice for reads".to_owned(),
                 "check its replication".to_owned(),
@@ -97,13 +110,18 @@ impl Pool {
                 "let it replicate from the leader, or rebuild it".to_owned(),
             ),
             Reason::Follows(Link::OtherSite) => (
-                format!("belongs to the cluster {cluster}, another site of the same database, so it is the last choice for reads"),
+                format!(
+                    "belongs to the cluster {cluster}, another site of the same database, so it is the last choice for reads"
+                ),
                 "for reads from both sites, set identity.cluster_name = false".to_owned(),
             ),
             Reason::Outvoted(newer, witness) => {
                 let witness = match *witness {
                     Witness::Server(other) => format!("{} says", name(other)),
-                    Witness::Sentinels => format!("the Sentinels say, which name {}", self.name_at(newer.address)),
+                    Witness::Sentinels => format!(
+                        "the Sentinels say, which name {}",
+                        self.name_at(newer.address)
+                    ),
                     Witness::Peer(peer) => format!("the balancer {peer} says"),
                 };
                 let term = newer.term.unwrap_or_default();
@@ -111,14 +129,27 @@ impl Pool {
                     Ok(_) => format!("make it a replica; only if it has all data: {accept}"),
                     Err(_) => "stop it, or make it a replica".to_owned(),
                 };
-                (format!("{claims}, but the cluster has already reached term {term}, as {witness}"), fix)
+                (
+                    format!(
+                        "{claims}, but the cluster has already reached term {term}, as {witness}"
+                    ),
+                    fix,
+                )
             }
             Reason::Beside(leader) => (
-                format!("{claims} beside {}, which keeps the writes while it works", name(*leader)),
+                format!(
+                    "{claims} beside {}, which keeps the writes while it works",
+                    name(*leader)
+                ),
                 match member.server.origin {
                     // It would then be taken for a copy.
-                    Origin::Discovered => format!("make it a replica; to move the writes to it, run {accept}"),
-                    _ => format!("make it a replica; to move the writes to it, stop {}, or run {accept}", name(*leader)),
+                    Origin::Discovered => {
+                        format!("make it a replica; to move the writes to it, run {accept}")
+                    }
+                    _ => format!(
+                        "make it a replica; to move the writes to it, stop {}, or run {accept}",
+                        name(*leader)
+                    ),
                 },
             ),
             Reason::Conflict if self.has_one_cluster() => (
@@ -126,25 +157,50 @@ impl Pool {
                 "there is no writer until one of them steps down".to_owned(),
             ),
             Reason::Conflict => (
-                format!("belongs to the cluster {cluster}, and as many servers belong to another one"),
+                format!(
+                    "belongs to the cluster {cluster}, and as many servers belong to another one"
+                ),
                 format!("remove the wrong ones from the file, or select its cluster: {accept}"),
             ),
+            Reason::Uninvited if member.server.origin == Origin::Unlisted => (
+                format!("{claims} beside another server, and is not in the cluster's member list"),
+                format!("remove it from the file; only if it is the leader: {accept}"),
+            ),
             Reason::Uninvited => (
-                format!("{claims}, but the file does not name it, and no named server follows it, so it may be a copy"),
+                format!(
+                    "{claims}, but the file does not name it, and too few members follow it, so it may be a copy"
+                ),
                 format!("if it is the leader, add it to the file, or run {accept}"),
             ),
             Reason::Unreachable(peer) => (
                 format!("leads according to the balancer {peer}, but does not answer this one"),
                 "check the network between them".to_owned(),
             ),
-            Reason::Foreign if cluster.is_empty() => return ("belongs to a cluster that the named servers have left".to_owned(), None),
+            Reason::Foreign if cluster.is_empty() => {
+                return (
+                    "belongs to a cluster that the named servers have left".to_owned(),
+                    None,
+                );
+            }
             Reason::Foreign => (
-                format!("belongs to the cluster {cluster}, not to {}", self.record.cluster.as_deref().unwrap_or("that of most servers")),
-                format!("remove it from the pool; only to move all clients to its cluster: {accept}"),
+                format!(
+                    "belongs to the cluster {cluster}, not to {}",
+                    self.record
+                        .cluster
+                        .as_deref()
+                        .filter(|&last| last != cluster)
+                        .unwrap_or("the one that gets the clients")
+                ),
+                format!(
+                    "remove it from the pool; only to move all clients to its cluster: {accept}"
+                ),
             ),
             Reason::Unlisted => (
                 "is not in the cluster's member list".to_owned(),
-                format!("add it to the cluster, or remove it from the file; only if the list is outdated: lb forget {}", self.name),
+                format!(
+                    "add it to the cluster, or remove it from the file; only if the list is outdated: lb forget {}",
+                    self.name
+                ),
             ),
             Reason::Minority => lone_node(&accept),
         };

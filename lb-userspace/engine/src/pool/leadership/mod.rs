@@ -15,7 +15,7 @@ mod messages;
 mod peers;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use lb_config::{Evidence, Host, ListedMembers, Sentinel};
@@ -39,10 +39,15 @@ pub(crate) struct Leadership {
     pub(super) last_led: Option<Instant>,
     /// When an input of the decision last changed.
     pub(super) changed_at: Instant,
+    /// When `selected` last changed, and the last server that has lost the writes.
+    selected_at: Instant,
+    previous_writer: Option<SocketAddr>,
     /// See [`Case::told_at`].
     told_at: Option<Instant>,
     /// True if a claim is refused, so time alone can change a verdict.
     is_contested: bool,
+    /// See [`Ruling::has_majority`].
+    has_majority: bool,
     pub(super) sentinels: Sentinels,
     pub(crate) vote: Option<Vote>,
     peers: BTreeMap<IpAddr, Hearsay>,
@@ -66,8 +71,11 @@ impl Leadership {
             selected: None,
             last_led: None,
             changed_at: now,
+            selected_at: now,
+            previous_writer: None,
             told_at: None,
             is_contested: false,
+            has_majority: false,
             sentinels: Sentinels::default(),
             vote: None,
             peers: BTreeMap::new(),
@@ -149,6 +157,13 @@ impl Pool {
         if has_new_vote {
             self.leadership.changed_at = now;
         }
+        let state = &mut self.leadership;
+        if ruling.leader != state.selected {
+            (state.selected_at, state.changed_at) = (now, now);
+            if let Some(index) = state.selected {
+                state.previous_writer = Some(self.members[index].server.address);
+            }
+        }
         // The reasons must be those that follow from the record as it is now.
         if self.remember(&ruling, checked_now, actions) {
             ruling = decide(self.case(now));
@@ -157,6 +172,11 @@ impl Pool {
         let has_new_doubt = self.store_verdicts(now, ruling, actions);
         if has_new_doubt {
             self.leadership.changed_at = now;
+        }
+        if let Some(index) = self.working_server().filter(|_| !self.record.is_stand_in) {
+            self.leadership
+                .sentinels
+                .recognize(self.members[index].server.address);
         }
         let has_lost_leader =
             self.has_roles() && previous.is_some() && self.leadership.selected.is_none();
@@ -189,6 +209,7 @@ impl Pool {
     fn store_verdicts(&mut self, now: Instant, ruling: Ruling, actions: &mut Vec<Action>) -> bool {
         let mut has_new_doubt = false;
         self.leadership.vote = ruling.vote;
+        self.leadership.has_majority = ruling.has_majority;
         // A later answer may show that the last leader has lost.
         self.leadership.is_contested = ruling.leader.is_none() && self.record.leader.is_some();
         for (index, verdict) in ruling
@@ -272,6 +293,7 @@ impl Pool {
                 },
                 is_unchecked: member.is_unchecked(),
                 has_passed: member.has_passed(),
+                has_stayed: member.has_stayed && !member.has_restarted,
                 is_overdue: member.is_overdue
                     && member.last_watch_message < Some(member.last_checked),
                 may_serve: member.may_serve(
@@ -282,6 +304,7 @@ impl Pool {
                 word,
                 company: member.company,
                 heard_by: None,
+                has_majority_at_peer: false,
                 has_writes_since: has_writes.then(|| self.record.since_unix_ms.unwrap_or(u64::MAX)),
             }
         });
@@ -299,6 +322,8 @@ impl Pool {
             writer: state.selected,
             last_leader,
             last_led: state.last_led,
+            selected_at: state.selected_at,
+            previous_writer: state.previous_writer,
             told_at: state.told_at,
             is_starting: !state.first_checks_done,
             has_search: list.is_some() && !has_list,

@@ -10,7 +10,7 @@ use lb_config::Origin;
 use crate::action::Action;
 use crate::event::Role;
 use crate::pool::Pool;
-use crate::record::{Claim, Defeat, Testimony, Word, release_0_3};
+use crate::record::{Claim, Defeat, Standing, Testimony, Word, release_0_3};
 use crate::verdict::answer::{Age, Answer};
 use crate::verdict::case::{self, Voice};
 use crate::verdict::parts::Company;
@@ -27,7 +27,7 @@ pub(super) struct Hearsay {
 
 impl Hearsay {
     /// Returns true if the peer has only just named a leader in another cluster than the working one.
-    /// An agent that was frozen needs a moment to notice that its cluster is gone.
+    /// An agent that returns needs a moment to notice that its cluster is gone.
     pub(super) fn may_be_late(&self, pool: &Pool, now: Instant) -> bool {
         self.answer.as_ref().is_some_and(|answer| {
             now < answer.since + STEADY_TIME
@@ -38,6 +38,7 @@ impl Hearsay {
     }
 
     /// Adds the peer's leader to the input of the decision. Its answer counts if this balancer gets none.
+    /// A stand-in only counts against another stand-in, or breaks a tie between claims.
     pub(super) fn add_leader<'a>(
         &'a self,
         peer: IpAddr,
@@ -49,7 +50,12 @@ impl Hearsay {
         else {
             return;
         };
-        if servers.iter().all(|voice| voice.address != leader.address)
+        let is_believed = !self.testimony.is_stand_in || pool.record.is_stand_in;
+        if !is_believed && pool.is_working() {
+            return;
+        }
+        if is_believed
+            && servers.iter().all(|voice| voice.address != leader.address)
             && pool.shares_names_with(peer)
         {
             servers.push(unknown_server(leader.address));
@@ -62,7 +68,8 @@ impl Hearsay {
             if voice.is_left_behind {
                 continue;
             }
-            if voice.address == leader.address
+            if is_believed
+                && voice.address == leader.address
                 && !voice.answer.is_some_and(is_heard)
                 && (has_roles || !voice.is_up)
             {
@@ -74,6 +81,7 @@ impl Hearsay {
                 .and_then(|answer| answer.identity.cluster.as_ref());
             if (voice.address == leader.address || !has_roles) && cluster == leader.cluster.as_ref()
             {
+                voice.has_majority_at_peer |= self.testimony.has_majority;
                 voice.has_writes_since =
                     Some(voice.has_writes_since.map_or(since, |own| own.min(since)));
             }
@@ -94,19 +102,21 @@ fn unknown_server<'a>(address: SocketAddr) -> Voice<'a> {
         is_in_use: false,
         is_unchecked: false,
         has_passed: false,
+        has_stayed: false,
         is_overdue: false,
         may_serve: false,
         answer: None,
         word: None,
         company: Company::default(),
         heard_by: None,
+        has_majority_at_peer: false,
         has_writes_since: None,
     }
 }
 
 impl Pool {
     /// Returns the leader or, without roles, a server of the cluster, if it has passed its last check.
-    fn working_server(&self) -> Option<usize> {
+    pub(super) fn working_server(&self) -> Option<usize> {
         let selected = self
             .leadership
             .selected
@@ -133,18 +143,26 @@ impl Pool {
         })
     }
 
-    pub(crate) fn testimony(&self) -> Testimony {
+    pub(crate) fn testimony(&self, now: Instant) -> Testimony {
+        // An agent that was frozen has answers from before.
+        let is_recent = |led| now < led + self.settings.report_lifetime;
+        let vouches = self.is_working() && self.leadership.last_led.is_some_and(is_recent);
         // A peer that still reaches the leader must not leave it for a stand-in.
         let is_shared = |word: &&Word| {
             word.standing.has_history() && !(self.record.is_stand_in && word.defeat().is_some())
         };
         let words = self.record.servers.values().filter(is_shared);
         let discovered = self.members.iter().filter(|member| {
-            self.is_working() && member.server.origin == Origin::Discovered && member.phase.is_up()
+            vouches
+                && !self.record.is_stand_in
+                && member.server.origin == Origin::Discovered
+                && member.phase.is_up()
         });
         Testimony {
-            leader: self.working_server().and(self.record.newest_claim()),
+            leader: self.record.newest_claim().filter(|_| vouches),
             leader_since_unix_ms: self.record.since_unix_ms,
+            is_stand_in: self.record.is_stand_in,
+            has_majority: self.leadership.has_majority,
             standings: Some(
                 words
                     .map(|word| (word.claim.address, word.standing.clone()))
@@ -179,6 +197,11 @@ impl Pool {
             // That release cannot yield to an older leader.
             testimony.leader_since_unix_ms = Some(0);
             self.hear_0_3(now, &testimony);
+        }
+        // The peer's last check of that leader is not older than this.
+        if theirs.leader.is_some() && theirs.leader == self.record.newest_claim() {
+            let led = now.checked_sub(self.settings.report_lifetime);
+            self.leadership.last_led = self.leadership.last_led.max(led);
         }
         let old = self.leadership.peers.remove(&peer);
         let is_same = old
@@ -218,12 +241,33 @@ impl Pool {
             .flatten()
         {
             if let Some(index) = self.index_at(*address)
+                && !self.knows_better(index, theirs)
                 && self.word_mut(index).standing.merge(theirs)
             {
+                // Its defeat may have ended because it no longer makes the claim in its last answer.
+                let member = &mut self.members[index];
+                let mut leaders = peers.values().flat_map(|peer| &peer.testimony.leader);
+                if matches!(member.verdict.reason, Reason::Lost(_))
+                    && leaders.all(|leader| leader.address != *address)
+                    && let Some(answer) = &mut member.answer
+                {
+                    (answer.age, answer.confirmed) = (Age::Earlier, Role::Unknown);
+                }
                 (self.leadership.changed_at, self.leadership.told_at) = (now, Some(now));
             }
         }
         self.leadership.peers = peers;
+    }
+
+    /// Returns true if the present claim of a server has lost here, and the peer only knows an earlier one.
+    fn knows_better(&self, index: usize, theirs: &Standing) -> bool {
+        self.members[index].has_passed()
+            && self.word(index).is_some_and(|word| {
+                word.defeat().is_some()
+                    && theirs
+                        .defeat()
+                        .is_some_and(|defeat| !defeat.claim.covers(&word.claim))
+            })
     }
 
     pub(crate) fn has_peer(&self, peer: IpAddr) -> bool {

@@ -7,7 +7,7 @@ use crate::Testimony;
 
 impl TestAgent {
     fn testimony(&self) -> Json {
-        serde_json::to_value(&self.agent.testimonies()["kv"]).unwrap()
+        serde_json::to_value(&self.agent.testimonies(self.now)["kv"]).unwrap()
     }
 
     fn hear(&mut self, testimony: &Json) {
@@ -68,6 +68,16 @@ fn the_witness_of_release_0_3_refuses_an_old_leader_until_an_operator_accepts_it
     accept(&mut test, 1).unwrap();
     test.hear(&older);
     assert_eq!(test.writer(), Some(1));
+}
+
+#[test]
+fn an_agent_that_was_frozen_names_no_leader_before_its_next_check() {
+    let mut test = after_failover();
+    assert!(test.testimony()["leader"].is_object());
+    test.now += Duration::from_secs(40);
+    assert!(test.testimony()["leader"].is_null());
+    test.check(2, Leader(Some(6)));
+    assert!(test.testimony()["leader"].is_object());
 }
 
 #[test]

@@ -50,7 +50,22 @@ fn writer_after(answers: &[(u8, Says)]) -> Option<u8> {
 #[test]
 fn a_writable_replica_only_leads_after_a_promotion() {
     type Row<'a> = (&'a str, &'a [(u8, Says)], Option<u8>);
-    let table: [Row<'_>; 12] = [
+    let table: [Row<'_>; 14] = [
+        (
+            "it follows a new primary that the file lacks",
+            &[(2, Writable(1)), (1, Primary), (1, Gone), (2, Writable(9))],
+            None,
+        ),
+        (
+            "it takes over the primary's channel",
+            &[
+                (2, Writable(1)),
+                (1, Writable(9)),
+                (1, Gone),
+                (2, Writable(9)),
+            ],
+            Some(2),
+        ),
         ("it lacks read_only", &[(2, Writable(1))], Some(1)),
         (
             "and its source fails",
