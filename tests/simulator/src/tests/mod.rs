@@ -8,8 +8,11 @@ use crate::search::{Search, shrink};
 use crate::world;
 
 fn regressions() -> impl Iterator<Item = Scenario> {
-    let lines = include_str!("../regressions.txt").lines();
-    let lines = lines.filter(|line| !line.starts_with('#'));
+    parse(include_str!("../regressions.txt"))
+}
+
+fn parse(text: &str) -> impl Iterator<Item = Scenario> {
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
     lines.map(|line| Scenario::from_line(line).expect(line))
 }
 
@@ -29,6 +32,18 @@ mod endurance {
         assert!(!search.has_failure(), "{}", search.stories(true));
         let missed: Vec<_> = search.coverage().filter(|&(_, count)| count == 0).collect();
         assert_eq!(missed, []);
+    }
+
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn the_list_of_open_failures_is_current() {
+        for scenario in parse(include_str!("../open_failures.txt")) {
+            let (run, line) = (world::run(&scenario), scenario.to_line());
+            assert!(
+                !run.failures.is_empty(),
+                "move this line to regressions.txt: {line}"
+            );
+        }
     }
 
     /// Unlike the stored scenarios, these were not selected for what they do.
