@@ -124,8 +124,14 @@ impl Facts<'_> {
 
     /// Returns true if a server is one of the [`Self::insiders`], or is followed by one.
     fn is_inside(&self, index: usize) -> bool {
+        // Followers may name their leader by an ID that no check reads. A term has only one leader.
+        let has_its_term = |other| {
+            self.is_nameless(index)
+                && self.has_unknown_source(other)
+                && self.term(other) == self.term(index)
+        };
         self.insiders()
-            .any(|other| other == index || self.follows(other, index))
+            .any(|other| other == index || self.follows(other, index) || has_its_term(other))
     }
 
     /// Returns true for a server of a system with elections and without an identity. A reused host also
@@ -143,6 +149,7 @@ impl Facts<'_> {
             self.present(other).is_some_and(|Answer { report, .. }| {
                 let leader = report.leader.as_ref();
                 report.role == Role::Replica
+                    && report.term != self.term(index)
                     && leader.is_some_and(|node| !self.has_node(index, node))
             })
         };
@@ -160,7 +167,6 @@ impl Facts<'_> {
             Some(_) => usize::from(self.is_voter(leader)) + self.followers(leader),
             None => self.size(leader),
         };
-
         let is_elected =
             self.is_nameless(leader) && (self.is_inside(leader) || self.has_majority(leader));
         let is_stranger = self.last_leader.is_some_and(|last| {

@@ -82,6 +82,27 @@ fn the_first_checks_of_a_batch_share_a_decision_and_cause_no_further_checks() {
 }
 
 #[test]
+fn followers_may_name_their_leader_by_an_id_that_no_check_reads() {
+    let mut config = config_with(Evidence::Election);
+    config.pools.get_mut("kv").unwrap().servers[2].origin = lb_config::Origin::Discovered;
+    let mut test = TestAgent::new(config);
+    test.fail(3, Refused);
+    for (leader, term) in [(1, Some(5)), (3, Some(6))] {
+        for number in [1, 2, 3, leader] {
+            let response = if number == leader {
+                Leader(term)
+            } else {
+                Replica(term)
+            };
+            test.answer(number, response, |report| {
+                report.role.as_mut().unwrap().leader = Some(format!("id-{leader}"))
+            });
+        }
+        assert_eq!(test.writer(), Some(leader));
+    }
+}
+
+#[test]
 fn one_server_at_two_addresses_is_no_conflict() {
     let mut test = start(Evidence::Election);
     let answer = |test: &mut TestAgent, number| {

@@ -317,6 +317,8 @@ fn the_sentinels_of_a_reused_host_do_not_count() {
     for (name, primary) in [("other", 9), ("other", 3), ("cache", 9), ("cache", 3)] {
         let mut test_agent = agent_with_named_leader();
         test_agent.fail(3, Refused);
+        test_agent.now += Duration::from_secs(3);
+        test_agent.handle(sentinel_event(1, 1, 5));
         test_agent.check_later(
             3,
             if primary == 3 {
@@ -350,6 +352,7 @@ fn a_newer_epoch_counts_from_a_known_sentinel_a_known_server_or_most_servers() {
         for number in servers.clone().filter(|_| were_gone) {
             test_agent.fail(number, Refused);
         }
+        test_agent.now += Duration::from_secs(3);
         test_agent.handle(sentinel_event(1, 1, 5));
         for number in servers {
             test_agent.handle(message(number, sender, "cache", 2, 6));
