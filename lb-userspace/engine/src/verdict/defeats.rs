@@ -2,7 +2,6 @@
 
 use super::case::Facts;
 use super::{SETTLE_TIME, STEADY_TIME};
-
 use crate::event::Role;
 use crate::record::{Claim, Defeat, cluster_name};
 
@@ -32,7 +31,7 @@ impl Facts<'_> {
             !is_unrelated && defeat.winner.term < claim.term && claim.term < defeat.claim.term;
         // A backup server or a stranger displaces no working leader, even if a peer has used it.
         // But an agent that has only just met its leader may have missed the loss of the whole site.
-        let is_drill = self.last_leader == Some(index)
+        let has_lost_to_outsider = self.last_leader == Some(index)
             && self
                 .present(index)
                 .is_some_and(|answer| Some(answer.since + SETTLE_TIME) <= self.told_at)
@@ -48,7 +47,7 @@ impl Facts<'_> {
             claim.role == Role::Replica && self.index_at(defeat.winner.address).is_none();
         let has_ended = has_support
             || is_obsolete
-            || is_drill
+            || has_lost_to_outsider
             || has_new_term
             || is_mutual() == Some(true)
                 && !(self.record.is_stand_in && self.last_leader == Some(index))

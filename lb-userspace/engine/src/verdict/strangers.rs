@@ -124,25 +124,28 @@ impl Facts<'_> {
 
     /// Returns true if a server is one of the [`Self::insiders`], or is followed by one.
     fn is_inside(&self, index: usize) -> bool {
-        // Followers may name their leader by an ID that no check reads. A term has only one leader.
-        let has_its_term = |other| {
-            self.is_nameless(index)
-                && self.has_unknown_source(other)
-                && self.term(other) == self.term(index)
-        };
         self.insiders()
-            .any(|other| other == index || self.follows(other, index) || has_its_term(other))
+            .any(|other| other == index || self.may_follow(other, index))
+    }
+
+    /// Like [`Self::follows`], but also true if `replica` is in the term of an elected `leader`, and names
+    /// it by an ID that no check reads.
+    fn may_follow(&self, replica: usize, leader: usize) -> bool {
+        self.follows(replica, leader)
+            || self.elects_without_identity(leader)
+                && self.has_unknown_source(replica)
+                && self.term(replica) == self.term(leader)
     }
 
     /// Returns true for a server of a system with elections and without an identity. A reused host also
     /// claims to be elected there, so only the members' word tells it from the leader.
-    fn is_nameless(&self, index: usize) -> bool {
+    fn elects_without_identity(&self, index: usize) -> bool {
         self.evidence == Some(Evidence::Election) && self.cluster(index).is_none()
     }
 
     /// Returns true if the members name another leader, so they have not elected this server.
     pub(super) fn lacks_majority(&self, index: usize) -> bool {
-        if !self.is_nameless(index) || self.is_inside(index) {
+        if !self.elects_without_identity(index) || self.is_inside(index) {
             return false;
         }
         let dissents = |other: usize| {
@@ -167,8 +170,8 @@ impl Facts<'_> {
             Some(_) => usize::from(self.is_voter(leader)) + self.followers(leader),
             None => self.size(leader),
         };
-        let is_elected =
-            self.is_nameless(leader) && (self.is_inside(leader) || self.has_majority(leader));
+        let is_elected = self.elects_without_identity(leader)
+            && (self.is_inside(leader) || self.has_majority(leader));
         let is_stranger = self.last_leader.is_some_and(|last| {
             if self.is_with(leader, last) {
                 return self.record.is_stand_in;
@@ -178,7 +181,7 @@ impl Facts<'_> {
                 .iter()
                 .any(|&old| !are_related(self.cluster(leader), old));
             let was_rival = self.has_claimed_beside(leader) && !self.follows(last, leader);
-            self.is_nameless(leader)
+            self.elects_without_identity(leader)
                 || self.role(last) != Role::Leader && (is_unrelated || was_rival)
                 || self.record.is_stand_in && !self.are_apart(last, leader)
         });
@@ -236,7 +239,10 @@ impl Facts<'_> {
             && self.voted.is_some_and(|voted| !self.is_named(voted));
         let follows_named = |old| {
             self.all().any(|other| {
-                self.is_named(other) && self.role(other) == Role::Leader && self.follows(old, other)
+                self.is_named(other)
+                    && self.role(other) == Role::Leader
+                    && (self.follows(old, other)
+                        || self.last_leader.is_none() && self.may_follow(old, other))
             })
         };
         let Some(old) = old.filter(|&old| {

@@ -1,6 +1,7 @@
 //! Keeps the record of a pool: the last claim of each server, the last leader, and who has lost.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use lb_config::{Evidence, Member, Origin};
 
@@ -107,12 +108,20 @@ impl Pool {
     /// Stores the leader and the notes of a decision. Returns true if that can change a verdict.
     pub(super) fn remember(
         &mut self,
+        now: Instant,
         ruling: &Ruling,
         checked_now: Option<usize>,
         actions: &mut Vec<Action>,
     ) -> bool {
         let before = self.record.clone();
-        self.leadership.selected = ruling.leader;
+        let state = &mut self.leadership;
+        if ruling.leader != state.selected {
+            // A server that is replaced in the moment of its selection has never had the writes.
+            if let Some(index) = state.selected.filter(|_| state.selected_at < now) {
+                state.previous_writer = Some(self.members[index].server.address);
+            }
+            (state.selected, state.selected_at, state.changed_at) = (ruling.leader, now, now);
+        }
         for (index, note) in ruling
             .notes
             .iter()
@@ -128,7 +137,6 @@ impl Pool {
                         !ruling.is_stand_in && member.has_passed() && !member.is_overdue;
                     let word = self.word_mut(index);
                     word.is_member = true;
-
                     if ruling.leader != Some(index) {
                         word.promotion = word.promotion.following();
                     }
@@ -225,7 +233,7 @@ impl Pool {
     pub(crate) fn with_record(
         settings: &lb_config::Pool,
         record: Option<Record>,
-        now: std::time::Instant,
+        now: Instant,
     ) -> Self {
         let mut pool = Self::new(settings, now);
         if let Some(record) = record.filter(|_| pool.is_cluster()) {

@@ -157,17 +157,10 @@ impl Pool {
         if has_new_vote {
             self.leadership.changed_at = now;
         }
-        let state = &mut self.leadership;
-        if ruling.leader != state.selected {
-            (state.selected_at, state.changed_at) = (now, now);
-            if let Some(index) = state.selected {
-                state.previous_writer = Some(self.members[index].server.address);
-            }
-        }
         // The reasons must be those that follow from the record as it is now.
-        if self.remember(&ruling, checked_now, actions) {
+        if self.remember(now, &ruling, checked_now, actions) {
             ruling = decide(self.case(now));
-            self.remember(&ruling, checked_now, actions);
+            self.remember(now, &ruling, checked_now, actions);
         }
         let has_new_doubt = self.store_verdicts(now, ruling, actions);
         if has_new_doubt {

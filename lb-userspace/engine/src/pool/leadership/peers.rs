@@ -241,7 +241,7 @@ impl Pool {
             .flatten()
         {
             if let Some(index) = self.index_at(*address)
-                && !self.knows_better(index, theirs)
+                && !self.has_newer_defeat(index, theirs)
                 && self.word_mut(index).standing.merge(theirs)
             {
                 // Its defeat may have ended because it no longer makes the claim in its last answer.
@@ -260,7 +260,7 @@ impl Pool {
     }
 
     /// Returns true if the present claim of a server has lost here, and the peer only knows an earlier one.
-    fn knows_better(&self, index: usize, theirs: &Standing) -> bool {
+    fn has_newer_defeat(&self, index: usize, theirs: &Standing) -> bool {
         self.members[index].has_passed()
             && self.word(index).is_some_and(|word| {
                 word.defeat().is_some()

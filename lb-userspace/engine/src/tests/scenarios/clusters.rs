@@ -86,7 +86,6 @@ fn followers_may_name_their_leader_by_an_id_that_no_check_reads() {
     let mut config = config_with(Evidence::Election);
     config.pools.get_mut("kv").unwrap().servers[2].origin = lb_config::Origin::Discovered;
     let mut test = TestAgent::new(config);
-    test.fail(3, Refused);
     for (leader, term) in [(1, Some(5)), (3, Some(6))] {
         for number in [1, 2, 3, leader] {
             let response = if number == leader {

@@ -314,11 +314,8 @@ fn lb_accept_overrides_sentinels_that_name_a_silent_server() {
 
 #[test]
 fn the_sentinels_of_a_reused_host_do_not_count() {
-    for (name, primary) in [("other", 9), ("other", 3), ("cache", 9), ("cache", 3)] {
+    for (name, primary) in [("other", 9), ("other", 3), ("cache", 9)] {
         let mut test_agent = agent_with_named_leader();
-        test_agent.fail(3, Refused);
-        test_agent.now += Duration::from_secs(3);
-        test_agent.handle(sentinel_event(1, 1, 5));
         test_agent.check_later(
             3,
             if primary == 3 {
@@ -339,6 +336,17 @@ fn the_sentinels_of_a_reused_host_do_not_count() {
         assert_eq!(test_agent.writer(), Some(1), "{name} at n{primary}");
         assert!(test_agent.agent.discovered.is_empty());
     }
+}
+
+#[test]
+fn unknown_sentinels_with_the_same_name_do_not_promote_a_host_that_was_down() {
+    let mut test_agent = agent_with_named_leader();
+    test_agent.fail(3, Refused);
+    test_agent.now += Duration::from_secs(3);
+    test_agent.handle(sentinel_event(1, 1, 5));
+    test_agent.handle(message(3, "stranger", "cache", 3, 90));
+    test_agent.check_later(3, Leader(None));
+    assert_eq!(test_agent.writer(), Some(1));
 }
 
 #[test]
