@@ -492,8 +492,14 @@ impl Agent {
         }
     }
 
+    fn notice_stall(&mut self, now: Instant) {
+        if let Some(stall) = self.stalls.record_tick(now) {
+            Arc::make_mut(&mut self.draining).extend_grace(stall);
+        }
+    }
+
     fn expire(&mut self, now: Instant) -> Vec<Action> {
-        self.stalls.record_tick(now);
+        self.notice_stall(now);
         let stalls = self.stalls.clone();
         let mut names = Vec::new();
         for (name, pool) in &mut self.pools {
@@ -671,6 +677,7 @@ impl Agent {
 
     /// Returns the targets that need a reset of their connections now.
     fn targets_to_reset(&mut self, now: Instant) -> BTreeSet<TargetId> {
+        self.notice_stall(now);
         let serving = self.serving();
         self.remember_first_servers(now);
         let mut draining = std::mem::take(&mut self.draining);

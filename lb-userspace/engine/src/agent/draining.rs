@@ -218,6 +218,17 @@ impl Draining {
         resets
     }
 
+    /// Extends the grace times that were running when a `stall` began. No check could show a recovery in it.
+    pub fn extend_grace(&mut self, stall: Duration) {
+        let waiting = self
+            .states
+            .values_mut()
+            .filter(|state| !state.is_moving && state.reset_at.is_none());
+        for start in waiting.filter_map(|state| state.grace_start.as_mut()) {
+            *start += stall;
+        }
+    }
+
     /// Returns true if a deadline has passed.
     pub fn is_reset_due(&self, now: Instant) -> bool {
         self.next_reset.is_some_and(|at| at <= now)

@@ -29,16 +29,17 @@ impl Stalls {
         }
     }
 
-    /// Records a tick. A long time since the last one is a stall.
-    pub(crate) fn record_tick(&mut self, now: Instant) {
+    /// Records that the agent runs. Returns the length of the stall that ends now, if there is one.
+    pub(crate) fn record_tick(&mut self, now: Instant) -> Option<Duration> {
         let elapsed = now.saturating_duration_since(self.last_tick);
         self.last_tick = now;
-        if elapsed > REPORT_DELAY_MAX {
+        (elapsed > REPORT_DELAY_MAX).then(|| {
             if self.stalls.len() == STALLS_MAX {
                 self.stalls.pop_front();
             }
             self.stalls.push_back((now, elapsed - TICK));
-        }
+            elapsed - TICK
+        })
     }
 
     /// Returns the time from `since` to `now` without stalls.

@@ -211,12 +211,14 @@ fn idle_readers_leave_a_replica_that_receives_nothing() {
     let id = test.id(READ, 2);
     let start = test.now;
     while test.now < start + Duration::from_secs(25) {
-        test.answer(1, Leader(Some(5)), |_| ());
-        test.answer(2, Replica(Some(5)), |report| {
-            report.role.as_mut().unwrap().is_disconnected = true
-        });
-        test.answer(3, Replica(Some(5)), |_| ());
-        assert_eq!(reset_targets(&test.wait(Duration::ZERO)), []);
+        test.check(1, Leader(Some(5)));
+        let mut event = checked(test.now, 2, Replica(Some(5)));
+        if let Event::Checked { report, .. } = &mut event {
+            report.role.as_mut().unwrap().is_disconnected = true;
+        }
+        test.handle(event);
+        test.check(3, Replica(Some(5)));
+        assert_eq!(reset_targets(&test.wait(INTERVAL)), []);
     }
     let moving = test.agent.status(test.now).moving;
     assert_eq!(Vec::from_iter(moving.iter().map(|it| it.id)), [id.0]);
