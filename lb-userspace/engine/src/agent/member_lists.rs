@@ -137,6 +137,11 @@ impl Agent {
                 .is_ok()
         });
         let pool = &self.pools[name];
+        // Only the leader can take a removed server back: a reused host lists itself, too.
+        if !pool.is_working() {
+            let is_unlisted = |index: usize| pool.members[index].server.origin == Origin::Unlisted;
+            members.retain(|member| !pool.index_at(member.address).is_some_and(is_unlisted));
+        }
         // A member that is DOWN may have another address now, and may lead there.
         let up = listed(pool).filter(|member| {
             pool.index_of(&member.name)

@@ -10,109 +10,110 @@ use crate::record::{are_related, cluster_name};
 impl Facts<'_> {
     /// Returns false for a server that the file does not name, and for which nothing else speaks.
     pub(super) fn is_invited(&self, index: usize, claimants: &[usize]) -> bool {
-        let voice = &self.servers[index];
+        let (voice, last) = (&self.servers[index], self.record.cluster.as_ref());
+        let is_member = self.is_member(index) || self.last_leader.is_none_or(|last| last == index);
+        match voice.origin {
+            // A plain balancer would not write to it either.
+            Origin::Named
+                if voice.is_removed
+                    && self.last_leader != Some(index)
+                    && self.followers(index) == 0 =>
+            {
+                !claimants
+                    .iter()
+                    .any(|&other| other != index && self.is_named(other))
+            }
+            Origin::Named => true,
+            _ if self.voted == Some(index) || voice.heard_by.is_some() => true,
+            Origin::Listed if self.cluster(index) == last && (is_member || last.is_some()) => true,
+            Origin::Found if self.cluster(index) == last && is_member => {
+                self.is_successor(index, claimants)
+            }
+            _ => self.is_vouched(index, claimants),
+        }
+    }
+
+    /// Returns false if a member that a search has found may have been promoted as a copy.
+    fn is_successor(&self, index: usize, claimants: &[usize]) -> bool {
         let has_led = self.last_leader == Some(index);
-        let is_named_rival = |&other: &usize| {
+        let is_connected = |other| {
+            self.present(other).is_some_and(|Answer { report, .. }| {
+                report.role == Role::Replica && !report.is_disconnected
+            })
+        };
+        let followers = self.all().filter(|&other| {
+            self.follows(other, index)
+                && self.role(other) == Role::Replica
+                && (self.is_named(other) || is_connected(other))
+        });
+        let dissenters = self.all().filter(|&other| {
+            self.is_named(other)
+                && is_connected(other)
+                && self
+                    .present(other)
+                    .is_some_and(|answer| answer.report.leader.is_some())
+        });
+        let is_rival = |&other: &usize| {
             self.is_named(other)
                 && self.role(other) == Role::Leader
                 && self.defeat(other).is_none()
+                && !(has_led && self.servers[other].is_backup)
                 && (!has_led
                     || are_related(self.cluster(other), self.cluster(index))
                     || 2 * self.size(other) >= self.voters.len())
         };
-        let was_member = self.is_member(index);
-        let is_connected = |other| {
-            self.present(other)
-                .is_some_and(|it| !it.report.is_disconnected)
-        };
-        // A member that a search has found may have moved to another cluster, and so may one named server
-        // of several.
-        let followers = self.voters.iter().filter(|&&voter| {
-            self.follows(voter, index)
-                && self.role(voter) == Role::Replica
-                && (was_member && is_connected(voter) || self.is_named(voter))
-        });
-        let followers = followers.count();
-        // Discovered members count against a server that was never a member, but not for it.
-        let dissenters = self.all().filter(|&other| {
-            let member = &self.servers[other];
-            (self.is_voter(other) && member.origin != Origin::Found
-                || self.is_member(other) && !member.is_left_behind)
-                && !member.is_backup
-                && self.present(other).is_some()
-                && self.role(other) == Role::Replica
-                && !self.follows(other, index)
-        });
-        let is_followed = followers > 0
-            && (was_member || self.last_leader.is_none() || followers > dissenters.count());
-        // One follower may be a reused host, unless the file names no other server.
-        let is_outside = self.cluster(index).is_none()
-            && !was_member
-            && followers < 2
-            && (voice.origin == Origin::Listed
-                || self.all().filter(|&other| self.is_named(other)).count() > 1)
-            && self.insiders().next().is_some()
-            && !self.is_inside(index);
-        let is_known =
-            self.record.cluster.is_none() || self.cluster(index) == self.record.cluster.as_ref();
-        let is_elsewhere = |other: usize| {
-            (self.is_named(other)
-                || self.is_member(other) && self.cluster(other) == self.record.cluster.as_ref())
+        let is_outvoted = !has_led && self.voted.is_some_and(|voted| self.is_member(voted));
+        followers.clone().any(|other| self.is_voter(other))
+            || !is_outvoted
+                && !claimants.iter().any(is_rival)
+                && dissenters.count() <= followers.filter(|_| has_led).count()
+    }
+
+    /// Returns true if the known servers show that a newcomer, or a server with a new identity, leads their
+    /// cluster. One of them alone may be a reused host. A plain balancer would not find this server, so a
+    /// refusal is never worse.
+    fn is_vouched(&self, index: usize, claimants: &[usize]) -> bool {
+        let (cluster, last) = (self.cluster(index), self.record.cluster.as_ref());
+        let witnesses = self.all().filter(|&other| {
+            (self.is_named(other) || self.is_member(other))
+                && self.aliases[other].is_none()
                 && self.role(other) != Role::Unknown
-                && self.cluster(other) != self.cluster(index)
-        };
-        match voice.origin {
-            // A plain balancer would not write to it either.
-            Origin::Named if voice.is_removed && !has_led && followers == 0 => !claimants
+        });
+        let (with, apart): (Vec<_>, Vec<_>) = witnesses.partition(|&other| {
+            other == index
+                || self.may_follow(other, index)
+                || cluster != last && self.cluster(other) == cluster
+        });
+        let dissenters = apart.iter().filter(|&&other| {
+            let voice = &self.servers[other];
+            !voice.is_backup
+                && voice.is_listed
+                && (self.cluster(other) == last || self.last_leader.is_none())
+                && (self.role(other) == Role::Replica || cluster != last)
+        });
+        let is_listed = self.servers[index].origin == Origin::Listed;
+        let is_first = self.last_leader.is_none();
+        let named = with.iter().filter(|&&other| self.is_named(other)).count();
+        let has_listed_witness = is_listed
+            && with
                 .iter()
-                .any(|&other| other != index && self.is_named(other)),
-            Origin::Named => true,
-            _ if self.voted == Some(index) || voice.heard_by.is_some() => true,
-            _ if is_outside => false,
-            _ if is_followed => true,
-            _ if self.cluster(index) != self.record.cluster.as_ref()
-                && self.all().any(is_elsewhere) =>
-            {
-                false
+                .any(|&other| other != index && self.servers[other].is_listed);
+        let is_one_enough = match (cluster, cluster_name(cluster)) {
+            _ if is_first || self.last_leader == Some(index) => true,
+            _ if self.all().filter(|&other| self.is_named(other)).count() == named => true,
+            (None, _) => {
+                self.is_inside(index) || has_listed_witness && self.insiders().next().is_none()
             }
-            Origin::Listed => {
-                let is_named_there = |other: usize| {
-                    self.is_named(other)
-                        && self.role(other) != Role::Unknown
-                        && !self.are_apart(other, index)
-                };
-                // One member may have another use. A restore changes several, or keeps the name.
-                let name = cluster_name(self.cluster(index));
-                let has_name = name.is_some() && name == cluster_name(self.record.cluster.as_ref());
-                let members = self.all().filter(|&other| {
-                    self.is_member(other) && (other == index || self.follows(other, index))
-                });
-                is_known
-                    || has_led
-                    || self.all().any(is_named_there)
-                    || members.count() > usize::from(!has_name)
-            }
-            Origin::Found => {
-                let follows_another = |other: usize| {
-                    let report = self
-                        .present(other)
-                        .filter(|_| self.is_named(other))
-                        .map(|answer| &answer.report);
-                    report.is_some_and(|report| {
-                        report.role == Role::Replica
-                            && report.leader.is_some()
-                            && !report.is_disconnected
-                    })
-                };
-                let kept = self
-                    .all()
-                    .filter(|&other| has_led && self.follows(other, index) && is_connected(other))
-                    .count();
-                (has_led || was_member || self.record.leader.is_none())
-                    && !claimants.iter().any(is_named_rival)
-                    && self.all().filter(|&other| follows_another(other)).count() <= kept
-            }
-        }
+            // A restore keeps the name, and a second site keeps the ID.
+            (_, name @ Some(_)) => name == cluster_name(last) || are_related(cluster, last),
+            (_, None) => last.is_none() || has_listed_witness && named > 0,
+        };
+        let may_be_copy = !is_listed
+            && named == 0
+            && !((is_first || self.is_member(index)) && self.is_successor(index, claimants));
+        with.len() + usize::from(is_first) > dissenters.count()
+            && (with.len() > 1 || is_one_enough)
+            && !may_be_copy
     }
 
     /// Returns the members that answer, and are known to be still in the pool's cluster.
@@ -180,10 +181,11 @@ impl Facts<'_> {
             let is_unrelated = clusters
                 .iter()
                 .any(|&old| !are_related(self.cluster(leader), old));
+            let is_failback = self.servers[last].is_backup && !self.servers[leader].is_backup;
             let was_rival = self.has_claimed_beside(leader) && !self.follows(last, leader);
             self.elects_without_identity(leader)
                 || self.role(last) != Role::Leader && (is_unrelated || was_rival)
-                || self.record.is_stand_in && !self.are_apart(last, leader)
+                || self.record.is_stand_in && !self.are_apart(last, leader) && !is_failback
         });
         is_stranger && !is_elected && 2 * support <= self.voters.len()
     }
@@ -195,7 +197,7 @@ impl Facts<'_> {
             .filter(|answer| answer.age != Age::Assumed)
             .map(|answer| answer.since);
         since.is_some()
-            && since < self.last_led
+            && since <= self.last_led
             && self.voted != Some(index)
             && self.source(index).is_none()
     }

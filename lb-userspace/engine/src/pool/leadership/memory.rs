@@ -178,7 +178,8 @@ impl Pool {
     ) {
         // Only a server that is named later can show that the names have moved.
         for other in (0..self.members.len()).filter(|_| before.leader.is_none()) {
-            if self.members[other].server.origin != Origin::Discovered {
+            let member = &self.members[other];
+            if member.server.origin != Origin::Discovered && !member.is_unchecked() {
                 self.word_mut(other).is_member = true;
             }
         }

@@ -231,6 +231,7 @@ impl Pool {
                 Reason::Beside(_)
                     | Reason::Conflict
                     | Reason::Minority
+                    | Reason::Uninvited
                     | Reason::Waits(Wait::LastLeader | Wait::Majority)
             ) || verdict.reason == Reason::Waits(Wait::Check)
                 && self.settings.role.is_none();
