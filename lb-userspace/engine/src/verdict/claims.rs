@@ -16,18 +16,28 @@ use super::case::{Facts, Origin};
 use super::terms::Contradiction;
 use super::{Merit, Reason, SETTLE_TIME, Wait};
 use crate::event::Role;
-use crate::record::are_related;
+use crate::record::{are_related, cluster_name};
 
 /// The order of claims that nothing refuses. The first field that differs decides.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     is_voted: bool,
-    /// If balancers disagree, the server that has had the writes longest keeps them.
-    has_writes: Option<Reverse<(u64, SocketAddr)>>,
+    has_writes: Option<Tenure>,
     is_regular: bool,
-    size: (usize, bool),
+    /// Of two equal clusters, the last one wins, and then one with its name, as after an upgrade.
+    size: (usize, bool, bool),
     is_named: bool,
     place: Option<Reverse<usize>>,
+}
+
+/// The order of servers that have the writes of different balancers. The present answers come first,
+/// because the older choice is often that of a balancer which has missed a change.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Tenure {
+    has_voter: bool,
+    followers: usize,
+    is_regular: bool,
+    since: Reverse<(u64, SocketAddr)>,
 }
 
 impl Rank {
@@ -92,6 +102,7 @@ impl Facts<'_> {
                 self.evidence == Some(Evidence::Election)
                     && other != best
                     && !self.are_apart(other, best)
+                    && self.servers[other].heard_by.is_none()
             };
             let merit = match others.map(|&(rank, _)| rank).max() {
                 _ if rank.is_voted => Some(Merit::Vote),
@@ -215,6 +226,7 @@ impl Facts<'_> {
 
     fn rank(&self, index: usize, open: &[usize]) -> Rank {
         let (voice, cluster) = (&self.servers[index], self.cluster(index));
+        let last = self.record.cluster.as_ref();
         let has_writes = voice.has_writes_since.filter(|_| {
             !open
                 .iter()
@@ -223,9 +235,18 @@ impl Facts<'_> {
         let is_pair = |source| open.contains(&source) && self.source(source) == Some(index);
         Rank {
             is_voted: self.voted == Some(index),
-            has_writes: has_writes.map(|since| Reverse((since, voice.address))),
+            has_writes: has_writes.map(|since| Tenure {
+                has_voter: self.size(index) > 0,
+                followers: self.followers(index),
+                is_regular: self.is_named(index) && !voice.is_backup,
+                since: Reverse((since, voice.address)),
+            }),
             is_regular: !voice.is_backup,
-            size: (self.size(index), cluster == self.record.cluster.as_ref()),
+            size: (
+                self.size(index),
+                cluster == last,
+                cluster_name(cluster) == cluster_name(last),
+            ),
             is_named: voice.origin == Origin::Named,
             place: self
                 .source(index)
@@ -248,8 +269,10 @@ impl Facts<'_> {
             && 2 * (self.followers(other) + 1) > self.voters.len().max(2);
 
         let support = |leader| (self.size(leader), self.followers(leader));
+        let is_larger =
+            support(other) > support(index) && self.is_followed(other) >= self.is_followed(index);
         is_stand_in
-            && (support(other) > support(index)
+            && (is_larger
                 || voice.is_backup
                     && !rival.is_backup
                     && are_related(self.cluster(index), self.cluster(other)))
@@ -270,14 +293,13 @@ impl Facts<'_> {
             // With a newer term, the old leader has already been replaced.
             _ if !voice.is_up && !is_newer => Some(Wait::Rise),
             _ if self.has_claimed_beside(index) && self.may_return(index) => Some(Wait::LastLeader),
-            _ if voice.is_backup && self.may_have_successor(index) => Some(Wait::LastLeader),
             _ if self.is_apart_from_election(index) => Some(Wait::LastLeader),
             _ => None,
         }
     }
 
-    /// Returns true for a server of another cluster while the replicas of the last one still answer,
-    /// and either have had no time to elect a leader, or a plain balancer has no writer either.
+    /// Returns true for a server of another cluster while the last one may still work: its leader hangs, or
+    /// its replicas answer. After a short time, that only counts if a plain balancer has no writer either.
     fn is_apart_from_election(&self, index: usize) -> bool {
         let last = self.record.cluster.as_ref();
         let waits = |other| {
@@ -285,6 +307,7 @@ impl Facts<'_> {
                 && self.role(other) == Role::Replica
                 && self.cluster(other) == last
         };
+        let hangs = |last| self.present(last).is_none() && self.servers[last].may_serve;
         let has_rival =
             |&other: &usize| self.role(other) == Role::Leader && self.are_apart(other, index);
         let is_recent = self
@@ -293,20 +316,7 @@ impl Facts<'_> {
         (is_recent && self.last_leader != Some(index) || self.voters.iter().any(has_rival))
             && !self.record.is_stand_in
             && !are_related(self.cluster(index), last)
-            && self.all().any(waits)
-    }
-
-    /// Returns true if the last leader has stepped down, and not all other servers were asked since. Its
-    /// successor may have the same term as this server.
-    fn may_have_successor(&self, index: usize) -> bool {
-        let Some(last) = self.last_leader.filter(|&last| self.follows(last, index)) else {
-            return false;
-        };
-        let stepped_down = self.present(last).map(|answer| answer.since);
-        let others = self.all().filter(|&other| other != last && other != index);
-        others
-            .filter_map(|other| self.present(other))
-            .any(|answer| Some(answer.asked) < stepped_down)
+            && (self.all().any(waits) || is_recent && self.last_leader.is_some_and(hangs))
     }
 
     /// Returns true if the last leader may only be restarting, or its larger cluster may be electing

@@ -79,7 +79,7 @@ impl Facts<'_> {
     }
 
     /// Returns the identity of the cluster that gets the clients, or `None` if any may. Without a leader,
-    /// that is the last one while it answers, and then the largest.
+    /// that is the last one while it answers, and then the largest whose leader does not have to wait.
     fn select_cluster(&self, leader: Option<usize>, reasons: &[Option<Reason>]) -> Option<&String> {
         let last = self.record.cluster.as_ref();
         let wins = |&index: &usize| {
@@ -90,17 +90,21 @@ impl Facts<'_> {
         };
         match leader.or(self.all().find(wins)) {
             Some(leader) => return self.cluster(leader),
-            None if self.is_starting
-                || reasons.contains(&Some(Reason::Waits(Wait::LastLeader))) =>
-            {
-                return last;
-            }
+            None if self.is_starting => return last,
             None => {}
         }
+        let waiting = self
+            .all()
+            .filter(|&index| reasons[index] == Some(Reason::Waits(Wait::LastLeader)));
+        let waiting = Vec::from_iter(waiting.map(|index| self.cluster(index)));
         let answering = self.all().filter(|&index| {
             (self.role(index) != Role::Unknown || self.present(index).is_some())
                 && self.defeat(index).is_none()
-                && reasons[index] != Some(Reason::Uninvited)
+                && !matches!(
+                    reasons[index],
+                    Some(Reason::Uninvited | Reason::Waits(Wait::LastLeader))
+                )
+                && (self.cluster(index) == last || !waiting.contains(&self.cluster(index)))
         });
         let clusters = answering.filter_map(|index| {
             let (own, has_role) = (self.cluster(index)?, self.role(index) != Role::Unknown);

@@ -43,8 +43,10 @@ impl Facts<'_> {
                     || !self.is_named(winner) && !self.is_member(winner)
             });
         // A replica was only a stranger while the pool had that leader.
-        let is_obsolete =
-            claim.role == Role::Replica && self.index_at(defeat.winner.address).is_none();
+        let is_obsolete = claim.role == Role::Replica
+            && self
+                .index_at(defeat.winner.address)
+                .is_none_or(|winner| !self.is_member(winner));
         let has_ended = has_support
             || is_obsolete
             || has_lost_to_outsider

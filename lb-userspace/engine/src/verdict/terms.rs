@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use lb_config::Evidence;
 
+use super::answer::Age;
 use super::case::{Facts, Origin};
 use super::{SETTLE_TIME, Witness};
 use crate::event::Role;
@@ -24,7 +25,7 @@ impl Facts<'_> {
         if self.sentinels.is_some()
             && self.servers[index]
                 .answer
-                .is_none_or(|answer| answer.report.term.is_none())
+                .is_none_or(|answer| answer.report.term.is_none() || answer.age == Age::Assumed)
         {
             return self.newer_vote(index).or_else(|| {
                 self.newer_leader(index, claimants)
@@ -101,10 +102,14 @@ impl Facts<'_> {
 
         let has_majority = 2 * newer.clone().count() > self.members().count();
         let witnesses = newer.filter(|(_, answer)| match &answer.report.leader {
-            // Without an identity, an unknown leader may be that of another cluster.
-            Some(node) if self.cluster(index).is_none() => self
-                .all()
-                .any(|other| other != index && self.has_node(other, node) && self.is_member(other)),
+            // Without an identity, a leader that is unknown or has lost in this term may be a stranger.
+            Some(node) if self.cluster(index).is_none() => self.all().any(|other| {
+                let has_lost = || {
+                    self.defeat(other)
+                        .is_some_and(|defeat| defeat.claim.term == answer.report.term)
+                };
+                other != index && self.has_node(other, node) && self.is_member(other) && !has_lost()
+            }),
             Some(node) => !self.has_node(index, node),
             None => has_majority,
         });
