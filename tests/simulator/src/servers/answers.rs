@@ -79,8 +79,14 @@ impl Word {
         if self.is_lagging { 80_000_000 } else { 0 }
     }
 
-    const fn position(&self) -> u64 {
-        100_000_000 - self.lag()
+    fn position(&self) -> u64 {
+        // Each promotion of PostgreSQL writes to its log, so a replica that has missed one is behind.
+        let promotions = if self.system == System::Postgresql {
+            self.term
+        } else {
+            0
+        };
+        100_000_000 + 200 * promotions - self.lag()
     }
 
     fn scope_name(&self) -> String {

@@ -2,6 +2,7 @@
 
 mod canaries;
 mod histories;
+mod twins;
 
 use crate::scenario::Scenario;
 use crate::search::{Search, shrink};
@@ -9,6 +10,10 @@ use crate::world;
 
 fn regressions() -> impl Iterator<Item = Scenario> {
     parse(include_str!("../regressions.txt"))
+}
+
+fn open_failures() -> impl Iterator<Item = Scenario> {
+    parse(include_str!("../open_failures.txt"))
 }
 
 fn parse(text: &str) -> impl Iterator<Item = Scenario> {
@@ -37,7 +42,7 @@ mod endurance {
     #[test]
     #[ignore = "takes long: cargo xtask test endurance"]
     fn the_list_of_open_failures_is_current() {
-        for scenario in parse(include_str!("../open_failures.txt")) {
+        for scenario in open_failures() {
             let (run, line) = (world::run(&scenario), scenario.to_line());
             assert!(
                 !run.failures.is_empty(),

@@ -19,7 +19,7 @@ use crate::vrrp::{self, Router};
 use crate::{Time, seconds};
 
 /// Time before the first step, in which clients open their sessions.
-const WARM_UP: Duration = seconds(6);
+pub const WARM_UP: Duration = seconds(6);
 /// Time in which the last step can show its effects.
 const AFTERMATH: Duration = seconds(20);
 /// After the faults have stopped, all balancers must agree and serve within this time.

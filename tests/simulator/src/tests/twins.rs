@@ -1,0 +1,55 @@
+//! Shows that no decision can pass all scenarios: in two worlds with the same answers, the checker
+//! demands opposite writers.
+
+use lb_checks::probe::interpret::Answers;
+use lb_engine::TICK;
+
+use crate::checker::Symptom;
+use crate::scenario::{Kind, Scenario};
+use crate::servers::{Power, Role, Servers};
+use crate::{Time, seconds, world};
+
+/// Returns the servers at `end`, and what the named ones have answered in each tick. A balancer cannot
+/// tell the IDs of two unknown servers apart.
+fn answers(scenario: &Scenario, end: Time) -> (Servers, Vec<String>) {
+    let (mut servers, mut answers) = (Servers::new(scenario.system), Vec::new());
+    let (mut steps, mut last_step) = (scenario.steps.iter().peekable(), world::WARM_UP);
+    while servers.now < end {
+        while let Some(step) = steps.next_if(|step| servers.now == last_step + step.delay) {
+            let Kind::Server(kind) = step.kind else {
+                unreachable!()
+            };
+            servers.apply(kind, step).unwrap();
+            last_step = servers.now;
+        }
+        answers.extend((1..=3).map(|host| {
+            let mut word = servers.word(host);
+            word.source = word.source.map(|source| source.min(4));
+            match servers.nodes[host].power {
+                Power::Running => word.results().to_string(),
+                power => format!("{power:?}"),
+            }
+        }));
+        servers.advance(servers.now + TICK);
+    }
+    (servers, answers)
+}
+
+#[test]
+fn a_writable_replica_answers_like_a_primary_with_an_outside_source() {
+    let stored = |seed| {
+        let mut scenarios = super::regressions().chain(super::open_failures());
+        scenarios.find(|scenario| scenario.seed == seed).unwrap()
+    };
+    let (replica, primary, end) = (stored(11), stored(12), seconds(40));
+    let [(first, said), (second, also_said)] = [&replica, &primary].map(|it| answers(it, end));
+    assert_eq!(said.iter().zip(&also_said).find(|(a, b)| a != b), None);
+    assert!(first.nodes[2].role == Role::Replica && second.is_true_leader(2));
+
+    let failures = [replica, primary]
+        .map(|scenario| world::run(&scenario).failures)
+        .concat();
+    assert!(failures.iter().any(|failure| {
+        failure.at < end && matches!(failure.symptom, Symptom::DeposedWriter | Symptom::Outage)
+    }));
+}
