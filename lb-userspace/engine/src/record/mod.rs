@@ -188,7 +188,7 @@ pub(crate) struct Word {
     pub(crate) source: Option<String>,
     pub(crate) promotion: Promotion,
     /// True if it has led or followed the pool's cluster at its present address, or was already named
-    /// when the first leader was selected.
+    /// and checked when the first leader was selected.
     pub(crate) is_member: bool,
 }
 

@@ -79,7 +79,7 @@ impl Facts<'_> {
     }
 
     /// Returns the identity of the cluster that gets the clients, or `None` if any may. Without a leader,
-    /// that is the last one while it answers, and then the largest whose leader does not have to wait.
+    /// that is the last one while it answers, and then the largest without a waiting claim.
     fn select_cluster(&self, leader: Option<usize>, reasons: &[Option<Reason>]) -> Option<&String> {
         let last = self.record.cluster.as_ref();
         let wins = |&index: &usize| {
