@@ -34,6 +34,8 @@ struct Rank {
 /// because the older choice is often that of a balancer which has missed a change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Tenure {
+    /// True for the choice of `lb accept` or of release 0.3.0, which cannot yield. Both have the time 0.
+    is_fixed: bool,
     has_voter: bool,
     followers: usize,
     is_regular: bool,
@@ -236,6 +238,7 @@ impl Facts<'_> {
         Rank {
             is_voted: self.voted == Some(index),
             has_writes: has_writes.map(|since| Tenure {
+                is_fixed: since == 0,
                 has_voter: self.size(index) > 0,
                 followers: self.followers(index),
                 is_regular: self.is_named(index) && !voice.is_backup,
