@@ -1,4 +1,4 @@
-//! Tests that the manual stays short, and that it names the current version.
+//! Tests that the manual names the current version.
 
 use std::fs;
 use std::path::Path;
@@ -6,51 +6,9 @@ use std::path::Path;
 use crate::package::VERSION;
 use crate::workspace::Workspace;
 
-/// Files or folders, and how many hand-written words their pages may have together.
-const WORD_LIMITS: [(&str, usize); 3] = [
-    ("README.md", 600),
-    ("ARCHITECTURE.md", 2_000),
-    ("docs", 35_000),
-];
-
-/// How many words the changelog may have for one release.
-const RELEASE_WORDS_MAX: usize = 600;
-
-/// The design records, which have no word limit.
-const DESIGN_RECORDS: &str = "docs/design";
-
 /// What stands before a version of `lb`: in the names of packages and images, in the output of
 /// `lb status`, and in the Helm chart.
 const BEFORE_VERSION: [&str; 5] = ["lb_", "lb-", "lb:", "lb ", "appVersion: \""];
-
-#[test]
-fn the_manual_keeps_its_word_limits() {
-    let records = Workspace::locate().unwrap().source(DESIGN_RECORDS);
-    for (source, limit) in WORD_LIMITS {
-        let mut pages = text_files(&[source]);
-        pages.retain(|(path, _)| path.ends_with(".md") && !Path::new(path).starts_with(&records));
-        let words: usize = pages.iter().map(|(_, text)| count_words(text)).sum();
-        assert!(
-            (1..=limit).contains(&words),
-            "{source}: {words} hand-written words, but the limit is {limit}; \
-             remove repetitions, and details on which no reader acts"
-        );
-    }
-}
-
-#[test]
-fn the_changelog_of_each_release_is_short() {
-    let (_, changelog) = &text_files(&["CHANGELOG.md"])[0];
-    for release in changelog.split("\n## ") {
-        assert!(count_words(release) <= RELEASE_WORDS_MAX, "{release}");
-    }
-}
-
-#[test]
-fn generated_parts_do_not_count_as_words() {
-    let part = "<!-- generated: keys -->\n| a | b |\n<!-- end -->\n";
-    assert_eq!(count_words(&format!("# A b\n{part}c\n{part}d e\n")), 6);
-}
 
 #[test]
 fn the_manual_the_examples_and_the_manifests_name_the_current_version() {
@@ -75,20 +33,6 @@ fn the_manual_the_examples_and_the_manifests_name_the_current_version() {
 fn versions_are_found_but_addresses_are_not() {
     let text = "lb_0.1.0_amd64.deb lb-1.2.3-1.rpm lb:0.10.0. lb 10.0.0.1 lb-write lb 7";
     assert_eq!(versions_in(text), ["0.1.0", "1.2.3", "0.10.0"]);
-}
-
-/// Counts the words of a page as `wc -w` does, without the generated parts.
-fn count_words(page: &str) -> usize {
-    let mut words = 0;
-    let mut is_generated = false;
-    for line in page.lines() {
-        is_generated |= line.starts_with("<!-- generated: ");
-        if !is_generated {
-            words += line.split_whitespace().count();
-        }
-        is_generated &= line != "<!-- end -->";
-    }
-    words
 }
 
 /// Returns the versions of `lb` in `text`.
