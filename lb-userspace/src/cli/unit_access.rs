@@ -90,6 +90,8 @@ fn as_user(
 
 #[cfg(test)]
 mod tests {
+    use rustix::thread::{CapabilitySet, capabilities};
+
     use super::*;
 
     #[test]
@@ -102,10 +104,9 @@ mod tests {
             find_groups("a:x:5:lbx\nssl-cert:x:6:postgres,lb\n"),
             [Gid::from_raw(6)]
         );
-        assert_eq!(
-            as_user(ids, &[], errors).len(),
-            usize::from(geteuid().is_root())
-        );
+        let own = capabilities(None).unwrap().effective;
+        let can_switch = own.contains(CapabilitySet::SETUID | CapabilitySet::SETGID);
+        assert_eq!(as_user(ids, &[], errors).len(), usize::from(can_switch));
         assert_eq!(errors(), [""; 0]);
     }
 }

@@ -9,7 +9,8 @@ use std::process::{Child, Command, ExitStatus, Output};
 use std::thread;
 
 use lb_api::{QueueStatus, Status};
-use rustix::process::{Pid, Signal, geteuid, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::{CapabilitySet, capabilities};
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
@@ -41,6 +42,16 @@ pub struct Agent {
     pub source_option: &'static str,
 }
 
+/// Returns true if the tests can give the agent an unprivileged user. Root in a container may not.
+pub fn runs_as_nobody() -> bool {
+    let needed = CapabilitySet::SETUID
+        | CapabilitySet::SETGID
+        | CapabilitySet::CHOWN
+        | CapabilitySet::DAC_OVERRIDE
+        | CapabilitySet::KILL;
+    capabilities(None).unwrap().effective.contains(needed)
+}
+
 impl Agent {
     /// Starts an agent, and waits until it has checked all servers. `service` ends the file.
     pub fn start(servers: &[&Server], service: &str) -> Self {
@@ -54,7 +65,7 @@ impl Agent {
         // TMPDIR may be too long for a socket, or closed to the agent's user.
         let directory = tempfile::tempdir_in("/tmp").unwrap();
         fs::set_permissions(&directory, Permissions::from_mode(0o700)).unwrap();
-        if geteuid().is_root() {
+        if runs_as_nobody() {
             chown(&directory, Some(NOBODY), Some(NOBODY)).unwrap();
         }
         let agent = Self {
@@ -150,7 +161,7 @@ impl Agent {
         if self.names_run_dir {
             command.env("LB_SOCKET", self.path("lb/lb.sock"));
         }
-        if geteuid().is_root() {
+        if runs_as_nobody() {
             command.uid(NOBODY).gid(NOBODY);
         }
         command

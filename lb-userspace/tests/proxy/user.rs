@@ -6,7 +6,7 @@ use std::path::Path;
 use rustix::fs::{Access, access};
 use rustix::process::{Signal, geteuid};
 
-use crate::agent::{Agent, TO_LEADER};
+use crate::agent::{Agent, TO_LEADER, runs_as_nobody};
 use crate::server::{LEADER, Server};
 
 /// Returns true if commands without options would use the directory of an agent that this test has
@@ -15,7 +15,7 @@ fn has_other_run_directory() -> bool {
     let is_writable = |path| access(path, Access::WRITE_OK).is_ok();
     let system = ["/run", "/run/lb", "/run/lb/lb.sock"];
     let own = format!("/tmp/lb-{}/lb.sock", geteuid().as_raw());
-    !geteuid().is_root() && (system.into_iter().any(is_writable) || Path::new(&own).exists())
+    !runs_as_nobody() && (system.into_iter().any(is_writable) || Path::new(&own).exists())
 }
 
 #[test]

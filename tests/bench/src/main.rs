@@ -73,10 +73,8 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: &Cli) -> Result<()> {
-    if !rustix::process::geteuid().is_root() {
-        bail!(
-            "root is required to load BPF programs; try: sudo -E env PATH=$PATH cargo xtask bench"
-        );
+    if !lb_lab::privilege::is_privileged() {
+        bail!("root is required to load BPF programs; try: cargo xtask bench");
     }
     if read("/proc/sys/kernel/bpf_stats_enabled").trim() == "1" {
         bail!(

@@ -16,6 +16,7 @@
 pub mod balancer;
 pub mod binaries;
 pub mod browser;
+mod capabilities;
 pub mod cluster;
 pub mod deployment;
 pub mod expected_failure;

@@ -1,10 +1,11 @@
-//! Skips or fails tests if their requirements (root, installed programs) are missing.
+//! Skips or fails tests if their requirements (capabilities, installed programs) are missing.
 
 use std::fs;
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::binaries::CONDA_PROGRAMS;
+use crate::capabilities::{Capabilities, FOR_LAB};
 
 /// The lock that makes the privileged tests of one process run one at a time.
 static TURN: Mutex<()> = Mutex::new(());
@@ -13,18 +14,23 @@ static TURN: Mutex<()> = Mutex::new(());
 #[derive(Debug)]
 pub struct Turn(#[expect(dead_code, reason = "keeps the lock")] MutexGuard<'static, ()>);
 
+/// Returns true if this process can create a lab.
+pub fn is_privileged() -> bool {
+    Capabilities::effective().lacks(FOR_LAB).is_none()
+}
+
 /// Waits until the calling test may run. If it cannot run here, prints the reason and returns
 /// `None`.
 ///
 /// # Panics
 /// The test cannot run and `CI` is set: in CI, no test may be skipped.
 pub fn wait_for_turn() -> Option<Turn> {
-    if !rustix::process::geteuid().is_root() {
+    if let Some(capability) = Capabilities::effective().lacks(FOR_LAB) {
         assert!(
             std::env::var_os("CI").is_none(),
-            "this test requires root, and must not be skipped in CI"
+            "this test requires root with {capability}, and must not be skipped in CI"
         );
-        eprintln!("SKIPPED: this test requires root");
+        eprintln!("SKIPPED: this test requires root with {capability}");
         return None;
     }
     // Ignore the poisoned lock: the test that panicked has already failed.

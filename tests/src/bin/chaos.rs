@@ -55,10 +55,10 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: &Cli) -> Result<()> {
-    if !rustix::process::geteuid().is_root() {
+    if !lb_lab::privilege::is_privileged() {
         bail!(
             "root is required to load BPF programs and create network namespaces; \
-             try: sudo -E env PATH=$PATH cargo xtask chaos"
+             try: cargo xtask chaos"
         );
     }
     for signal in [SIGINT, SIGTERM, SIGHUP] {

@@ -9,12 +9,13 @@ use lb_lab::balancer::{Balancer, Configuration, POOL, READ_SERVICE, WRITE_SERVIC
 use lb_lab::cluster::RaftCluster;
 use lb_lab::deployment::{Deployment, START_TIMEOUT};
 use lb_lab::lab::{Lab, Loopback, MEMORY_DIRECTORY, Namespace, Spec, address};
+use lb_lab::privilege::is_privileged;
 
 /// Number of nodes.
 pub const NODES: usize = 3;
-/// What a user without root is told.
-pub const WITH_ROOT: &str = "Without root, lb runs as a proxy on loopback; root adds the eBPF data \
-    path, in network namespaces with firewalls and a NAT: sudo -E env PATH=$PATH cargo xtask run";
+/// What a user without privileges is told.
+pub const WITH_ROOT: &str = "Without privileges, lb runs as a proxy on loopback. With sudo or in a \
+    privileged container, the demo has the eBPF data path, firewalls and a NAT.";
 /// The address of the web page in a lab. Browsers on this machine can reach it.
 const WEB_PAGE: SocketAddrV4 = SocketAddrV4::new(address::BALANCER, 8404);
 /// New connections wait for a leader instead of being refused, even if a busy machine delays the
@@ -77,16 +78,11 @@ enum Network {
     Loopback(Loopback),
 }
 
-/// Returns true if the demonstration runs in a lab.
-pub fn has_root() -> bool {
-    rustix::process::geteuid().is_root()
-}
-
 impl Demo {
     /// Starts all processes, and returns when both services have a target. Calls `progress` with a
     /// description of each step.
     pub fn start(purpose: Purpose, progress: impl FnMut(&str)) -> Result<Self> {
-        match has_root() {
+        match is_privileged() {
             true => Self::in_lab(purpose, progress),
             false => Self::on_loopback(purpose, progress),
         }

@@ -13,7 +13,7 @@ const RUN_VARIABLE: &str = "LB_TEST_RUN";
 pub fn guard(run: u32) -> Result<()> {
     io::copy(&mut io::stdin().lock(), &mut io::sink())?;
     kill_all_with(RUN_VARIABLE, &run.to_string())?;
-    if rustix::process::geteuid().is_root() {
+    if lb_lab::privilege::is_privileged() {
         clean_up()?;
     }
     Ok(())

@@ -66,7 +66,7 @@ enum Outcome {
 }
 
 fn run(command: Command) -> Result<Outcome> {
-    if matches!(command, Command::Clean) && !demo::has_root() {
+    if matches!(command, Command::Clean) && !lb_lab::privilege::is_privileged() {
         anyhow::bail!("root is required to remove network namespaces");
     }
     for signal in [SIGINT, SIGTERM, SIGHUP] {

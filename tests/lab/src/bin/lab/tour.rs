@@ -23,7 +23,7 @@ use serde_json::json;
 
 use self::repetition::{Conclusive, Disturbance, RoleHistory};
 use crate::Outcome;
-use crate::demo::{self, Demo, Purpose, WITH_ROOT};
+use crate::demo::{Demo, Purpose, WITH_ROOT};
 
 /// Number of requests in the steps that count them.
 const REQUESTS: usize = 100;
@@ -46,7 +46,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Runs the tour and prints PASS or FAIL for each step.
 pub fn tour() -> Result<Outcome> {
     println!("Tour of lb: three Raft nodes, one address for writes and one for reads.");
-    match demo::has_root() {
+    match lb_lab::privilege::is_privileged() {
         true => {
             println!("The client is behind a NAT, and lb has the restrictions of lb.service.\n")
         }
