@@ -3,7 +3,7 @@
 FROM docker.io/library/rust:1.95-bookworm
 COPY --from=docker.io/mambaorg/micromamba:2 /bin/micromamba /usr/local/bin/micromamba
 # The clone belongs to the runner's user, and the commands run as root.
-RUN rustup component add clippy rustfmt \
+RUN rustup component add clippy rustfmt rust-src \
     && apt-get update \
     && apt-get install -y --no-install-recommends python3-pip \
     && git config --system --add safe.directory /src

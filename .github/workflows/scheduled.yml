@@ -26,6 +26,7 @@ jobs:
           - d-engine
           - drivers
           - kernels
+          - newcomer
           - old-upgrades
           - oldest-kernel
           - versions

@@ -71,7 +71,7 @@ const MACHINES: [Machine; 2] = [
 /// If a test fails.
 pub fn run(host: &Workspace) -> Result<()> {
     setup::install(setup::Purpose::Building)?;
-    servers::install(&[Suite::Arm64].into())?;
+    servers::install(&[Suite::Arm64].into());
     let directory = host.output_directory("arm64");
     let repository = Repository::separate(host, Architecture::Arm64);
     let store = KernelStore::new(directory.join("kernels"), repository.clone());

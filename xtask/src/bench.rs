@@ -5,10 +5,11 @@ use std::env;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use lb_toolchain::{output_of, which};
+use lb_toolchain::output_of;
 
 use crate::build::{BENCH_PACKAGES, Binaries, Profile};
-use crate::step::{exec, run as run_command, step};
+use crate::privileges::{Need, Privileges};
+use crate::step::exec;
 use crate::workspace::Workspace;
 use crate::{newer_debian, pool_clients, released, setup};
 
@@ -29,7 +30,7 @@ const DATABASE_PACKAGES: [&str; 3] = ["postgresql", "pgbouncer", "redis-server"]
 /// Installs and builds what the benchmarks need, and replaces this process with the benchmark
 /// program.
 pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    setup::require_root("load eBPF programs and create network namespaces")?;
+    let privileges = Privileges::get(Need::Lab)?;
     let is_comparison = |bench: &Bench| {
         use Bench::{Cluster, Databases, E2e, Failover, Fleet};
         matches!(bench, E2e | Databases | Fleet | Cluster | Failover)
@@ -51,6 +52,8 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         install_packages(&PATRONI_PACKAGES)?;
     }
     let out = workspace.output_directory("bench");
+    // If root created the directory, the user could not download programs into it.
+    std::fs::create_dir_all(&out)?;
     if options.benches().contains(&Bench::Databases) {
         install_packages(&DATABASE_PACKAGES)?;
         newer_debian::HAPROXY.prepare(&out.join(NEW_HAPROXY));
@@ -73,7 +76,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         command.arg(format!("--compare=last release={}", program.display()));
     }
     command.arg("--out").arg(out);
-    exec(&mut command)
+    exec(&mut privileges.apply(command))
 }
 
 fn install_packages(packages: &[&str]) -> Result<()> {
@@ -86,13 +89,5 @@ fn install_packages(packages: &[&str]) -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
-    let names = missing.join(" ");
-    ensure!(
-        which("apt-get").is_some(),
-        "this benchmark requires these packages of Debian or Ubuntu: {names}"
-    );
-    setup::update_package_lists()?;
-    step(format!("installing packages: {names}"), || {
-        run_command(&mut setup::install_command(&missing))
-    })
+    setup::Manager::Apt.install(&missing)
 }

@@ -8,6 +8,7 @@ use anyhow::Result;
 use clap::Args;
 
 use crate::build::{Binaries, Profile};
+use crate::privileges::{Need, Privileges};
 use crate::setup;
 use crate::step::exec;
 use crate::workspace::Workspace;
@@ -39,10 +40,11 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         check,
     } = options;
     let mut command = Command::new(workspace.binary(Profile::Dev, "chaos"));
+    let mut privileges = Privileges::Own;
     if let Some(file) = check {
         command.arg("--check").arg(file);
     } else {
-        setup::require_root("load eBPF programs and create network namespaces")?;
+        privileges = Privileges::get(Need::Lab)?;
         command.args(["--minutes", &minutes.to_string()]);
         command.args(
             seed.iter()
@@ -56,5 +58,5 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     setup::install(setup::Purpose::Running)?;
     let packages = ["lb-userspace", "raft-node", "lb-tests"];
     Binaries::new(Profile::Dev, &packages).build(workspace)?;
-    exec(&mut command)
+    exec(&mut privileges.apply(command))
 }

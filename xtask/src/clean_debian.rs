@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Result;
-use lb_toolchain::which;
+use lb_toolchain::{search_path_variable, which};
 
 use crate::packages::recreate_directory;
-use crate::setup::{apt, is_root};
+use crate::privileges::Privileges;
+use crate::setup::apt;
 use crate::step::{run, step};
 use crate::workspace::Workspace;
 
@@ -23,35 +24,44 @@ fn directory(workspace: &Workspace) -> PathBuf {
 /// Installs the clean Debian on which the tests install the package. It has ufw, which is off, because
 /// an emulated processor would need minutes to install Python.
 pub fn install(workspace: &Workspace) -> Result<()> {
-    let root = directory(workspace);
+    bootstrap(&directory(workspace), TEST_DEBIAN.1, "systemd-sysv,ufw")
+}
+
+/// Installs the Debian of a new user, who has only a C compiler, git and sudo.
+pub fn install_for_newcomer(workspace: &Workspace) -> Result<()> {
+    let root = workspace.output_directory("package").join("debian-13");
+    bootstrap(&root, "trixie", "gcc,libc6-dev,git,sudo")
+}
+
+/// Installs a minimal Debian with `packages` in `root`; no-op if that exists.
+fn bootstrap(root: &Path, release: &str, packages: &str) -> Result<()> {
     if root.exists() {
         return Ok(());
     }
-    let debootstrap = which("debootstrap").filter(|_| is_root());
-    let Some(debootstrap) = debootstrap else {
+    let Some(privileges) = which("debootstrap").and_then(|_| Privileges::for_installing()) else {
         eprintln!(
-            "xtask: cannot install a clean Debian without root and debootstrap; the package tests will fail"
+            "xtask: cannot install a clean Debian without root and debootstrap; its tests will fail"
         );
         return Ok(());
     };
-    step(
-        format!("installing a clean Debian {}", TEST_DEBIAN.1),
-        || {
-            // Rename the directory last, so that an existing directory is always complete.
-            let new_root = root.with_extension("new");
-            if new_root.exists() {
-                fs::remove_dir_all(&new_root)?;
-            }
-            let mut command = Command::new(debootstrap);
-            command.args([
-                "--variant=minbase",
-                "--include=systemd-sysv,ufw",
-                TEST_DEBIAN.1,
-            ]);
-            run(command.arg(&new_root).stdout(Stdio::null()))?;
-            Ok(fs::rename(&new_root, &root)?)
-        },
-    )
+    step(format!("installing a clean Debian {release}"), || {
+        // Rename the directory last, so that an existing directory is always complete.
+        let new_root = root.with_extension("new");
+        let mut remove = Command::new("rm");
+        remove.args(["-rf", "--one-file-system"]).arg(&new_root);
+        run(&mut privileges.apply(remove))?;
+        fs::create_dir_all(&new_root)?;
+        let mut command = Command::new("debootstrap");
+        command.env("PATH", search_path_variable());
+        command.args([
+            "--variant=minbase",
+            &format!("--include={packages}"),
+            release,
+        ]);
+        command.arg(&new_root);
+        run(privileges.apply(command).stdout(Stdio::null()))?;
+        Ok(fs::rename(&new_root, root)?)
+    })
 }
 
 /// Creates an apt repository in `target/package/NAME`, with `packages` and those of their

@@ -9,8 +9,8 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use lb_toolchain::which;
 
+use crate::privileges::is_root;
 use crate::python;
-use crate::setup::is_root;
 use crate::step::{run as run_command, step};
 
 /// The directory for all servers. It is not below `target`, because a server that does not run as
@@ -183,6 +183,19 @@ fn install_in(root: &Path, servers: &[Server]) {
     }
 }
 
+/// Removes `environment`, and returns the command that creates it. The caller adds the packages.
+pub fn create_command(environment: &Path) -> Result<Command> {
+    let mut create = Command::new(which("micromamba").context("install micromamba to get it")?);
+    if environment.exists() {
+        fs::remove_dir_all(environment)?;
+    }
+    create.args(["create", "--yes", "--quiet", "--override-channels"]);
+    create
+        .args(["--channel", "conda-forge", "--prefix"])
+        .arg(environment);
+    Ok(create)
+}
+
 impl Server {
     fn name(&self) -> String {
         format!("{}-{}", self.packages[0], self.version)
@@ -204,7 +217,6 @@ impl Server {
     }
 
     fn install(&self, root: &Path) -> Result<()> {
-        let micromamba = which("micromamba").context("install micromamba to get it")?;
         ensure!(is_root(), "only root can install it in {ROOT}");
         fs::create_dir_all(root)?;
         // All clones on a machine share the directory.
@@ -213,15 +225,8 @@ impl Server {
         if self.is_installed(root) {
             return Ok(());
         }
-        let environment = root.join(self.name());
-        if environment.exists() {
-            fs::remove_dir_all(&environment)?;
-        }
+        let mut create = create_command(&root.join(self.name()))?;
         step(format!("installing {} in {ROOT}", self.name()), || {
-            let mut create = Command::new(micromamba);
-            create.args(["create", "--yes", "--quiet", "--override-channels"]);
-            create.args(["--channel", "conda-forge", "--prefix"]);
-            create.arg(&environment);
             let pinned = |package| format!("{package}=={}", self.version);
             run_command(create.args(self.packages.iter().map(pinned)))?;
             self.create_links(root)

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
-use lb_toolchain::{COMPILER_PACKAGES, Compiler, contains_core, output_of, which};
+use lb_toolchain::{DEBIAN_RUSTC, contains_core, output_of};
 
 use crate::architecture::Architecture;
 use crate::packages::{Repository, recreate_directory, unpack};
+use crate::setup::{COMPILER_PACKAGES, Manager};
 use crate::step::{run, step};
 use crate::workspace::Workspace;
 use crate::zig;
@@ -90,7 +91,7 @@ pub fn usual_rustc() -> Command {
 }
 
 /// Installs the standard library, unless the usual `rustc` has it. As for the kernel programs,
-/// Debian's packages come before rustup.
+/// Debian's packages are the fallback if rustup cannot download.
 fn install_standard_library(
     workspace: &Workspace,
     architecture: Architecture,
@@ -100,19 +101,18 @@ fn install_standard_library(
     if libraries.is_some_and(|directory| contains_core(Path::new(&directory))) {
         return Ok(None);
     }
-    let rustup = which("rustup");
-    if let Some(Compiler::Debian(rustc)) = Compiler::find(Path::new("/")) {
-        match unpack_debian_library(workspace, architecture) {
-            Ok(sysroot) => return Ok(Some(DebianRust { rustc, sysroot })),
-            Err(error) if rustup.is_some() => eprintln!("xtask: {error:#}"),
-            Err(error) => return Err(error),
-        }
+    let Err(error) = step(format!("installing rustup's target {target}"), || {
+        run(Command::new("rustup").args(["target", "add", &target]))
+    }) else {
+        return Ok(None);
+    };
+    eprintln!("xtask: {error:#}");
+    let rustc = PathBuf::from(DEBIAN_RUSTC);
+    if !rustc.exists() {
+        Manager::Apt.install(&COMPILER_PACKAGES[..1])?;
     }
-    let rustup = rustup.with_context(|| format!("install Rust's standard library for {target}"))?;
-    step(format!("installing rustup's target {target}"), || {
-        run(Command::new(rustup).args(["target", "add", &target]))
-    })?;
-    Ok(None)
+    let sysroot = unpack_debian_library(workspace, architecture)?;
+    Ok(Some(DebianRust { rustc, sysroot }))
 }
 
 /// Unpacks the standard library that has the version of Debian's installed compiler, and returns

@@ -13,6 +13,7 @@ use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum};
 use lb_toolchain::search_path_variable;
 
+use crate::privileges::{Need, Privileges};
 use crate::step::{run as run_command, step};
 use crate::workspace::Workspace;
 use crate::{build, setup, test};
@@ -68,7 +69,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let seed = options.seed.unwrap_or_else(time_based_seed);
     let kernel_duration = options.duration_of(Target::Kernel);
     if kernel_duration.is_some() {
-        setup::require_root("load the eBPF program")?;
+        Privileges::get(Need::Lab)?;
     }
     if let Some(duration) = options.duration_of(Target::Wire) {
         wire::fuzz(workspace, duration, seed)?;
@@ -93,7 +94,7 @@ fn fuzz_kernel(workspace: &Workspace, duration: Duration, seed: u64) -> Result<(
         .env("LB_FUZZ_SECONDS", seconds.to_string())
         .env_remove("LB_FUZZ_PACKETS");
     step(step_name("the eBPF program", duration, seed), || {
-        run_command(&mut fuzzer)
+        run_command(&mut Privileges::get(Need::Lab)?.apply(fuzzer))
     })
 }
 

@@ -12,6 +12,7 @@ mod build;
 mod chaos;
 mod clean_debian;
 mod conda;
+mod consent;
 mod containers;
 mod cross;
 mod docs;
@@ -27,6 +28,7 @@ mod newer_debian;
 mod package;
 mod packages;
 mod pool_clients;
+mod privileges;
 mod python;
 mod released;
 mod rpm;
@@ -64,9 +66,9 @@ enum Command {
     /// Build `lb` (including the eBPF program), `raft-node` and the lab, optimized
     Build(build::Options),
     /// Start the lab with a Raft cluster and the load balancer, or run `lb` on a real interface.
-    /// Without root, the cluster and `lb` run on loopback
+    /// Builds as you, and runs through sudo; without privileges, the cluster and `lb` run on loopback
     Run(run::Options),
-    /// Run the tests of a tier: quick, ci or all; most need root
+    /// Run the tests of a tier: quick, ci or all; most need root or sudo
     Test(test::Options),
     /// Build the packages for installing `lb`: a Debian package, an RPM, a tarball and a container
     /// image

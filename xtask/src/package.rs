@@ -56,7 +56,7 @@ pub fn build_all(
     workspace: &Workspace,
     source: &Binaries<'_>,
 ) -> Result<PathBuf> {
-    let has_rpmbuild = install_rpmbuild()?;
+    let has_rpmbuild = install_rpmbuild();
     let package = make_debian_package(host, workspace, source)?;
     let mut files = vec![package.clone(), make_tarball(workspace, &package)?];
     if has_rpmbuild {
@@ -85,7 +85,7 @@ pub fn build_for_tests(workspace: &Workspace) -> Result<()> {
 /// Builds the RPM with the result of [`build_for_tests`]. For the test of an upgrade, also builds
 /// an RPM in `target/package/next`, with a higher release number and another `lb.toml`.
 pub fn build_rpms_for_tests(workspace: &Workspace) -> Result<()> {
-    if !install_rpmbuild()? {
+    if !install_rpmbuild() {
         return Ok(());
     }
     step("building two RPMs", || {
@@ -187,19 +187,13 @@ fn make_tarball(workspace: &Workspace, package: &Path) -> Result<PathBuf> {
 
 /// Installs `rpmbuild`. Returns false if only the user can install it: the other packages need
 /// neither `rpmbuild` nor root.
-fn install_rpmbuild() -> Result<bool> {
-    if which("rpmbuild").is_some() {
-        return Ok(true);
-    }
-    if !setup::is_root() || which("apt-get").is_none() {
-        eprintln!("xtask: no RPM is built; install rpmbuild (on Debian: apt-get install rpm)");
-        return Ok(false);
-    }
-    setup::update_package_lists()?;
-    step("installing the Debian package rpm", || {
-        run_command(&mut setup::install_command(&["rpm"]))
-    })?;
-    Ok(true)
+fn install_rpmbuild() -> bool {
+    let report = |error: &anyhow::Error| eprintln!("xtask: no RPM is built: {error:#}");
+    which("rpmbuild").is_some()
+        || setup::Manager::Apt
+            .install(&["rpm"])
+            .inspect_err(report)
+            .is_ok()
 }
 
 fn install_cargo_deb() -> Result<()> {

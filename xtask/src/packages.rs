@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 use lb_toolchain::{output_of, which};
 
 use crate::architecture::Architecture;
-use crate::setup::{apt, is_root, update_package_lists};
+use crate::privileges::is_root;
+use crate::setup::{apt, update_package_lists};
 use crate::step::{run, step};
 use crate::workspace::Workspace;
 

@@ -1,49 +1,173 @@
-//! `cargo xtask run`: starts the lab, the tour, or `lb` on a real interface. Without root, the
+//! `cargo xtask run`: starts the lab, the tour, or `lb` on a real interface. Without privileges, the
 //! lab and the tour run on loopback.
 
-use std::path::PathBuf;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Result, bail, ensure};
 use clap::Args;
+use lb_toolchain::{output_of, which};
 
 use crate::build::{Binaries, Profile, optimized};
-use crate::setup;
+use crate::consent;
+use crate::privileges::{Need, Privileges};
+use crate::setup::{self, Purpose};
 use crate::step::exec;
 use crate::workspace::Workspace;
 
 #[derive(Args)]
 pub struct Options {
-    /// Run the tour: write, read, kill the leader, measure the outage and check the data, without
-    /// questions
-    #[arg(long, conflicts_with_all = ["interface", "config"])]
+    /// Your cluster, to run `lb` on this host instead of the demo: for example,
+    /// raft://n1:8081,n2:8081,n3:8081 or patroni://db1
+    #[arg(group = "cluster")]
+    url: Option<String>,
+    /// Run the tour: write, read, kill the leader, measure the outage and check the data
+    #[arg(long, conflicts_with_all = ["interface", "cluster"])]
     tour: bool,
-    /// Run `lb` on this interface of the host, with the configuration in --config
-    #[arg(long, requires = "config", value_name = "IF")]
+    /// Attach `lb` to this interface, with native XDP if its driver has it. Needs a URL or --config
+    #[arg(long, requires = "cluster", value_name = "IF")]
     interface: Option<String>,
-    /// Configuration file of `lb`, to run it on this host instead of the demo
-    #[arg(long, value_name = "FILE")]
+    /// Configuration file of `lb`, instead of a URL
+    #[arg(long, group = "cluster", value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Further options for `lb run`
+    #[arg(last = true, requires = "cluster")]
+    lb_options: Vec<OsString>,
 }
 
 /// Installs and builds what is needed, and replaces this process with the selected program.
 pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let workspace = setup::prepare_running(workspace)?;
-    exec(&mut program(&workspace, options)?)
-}
-
-/// Builds only the selected program, and returns the command to start it.
-fn program(workspace: &Workspace, options: &Options) -> Result<Command> {
-    if let Some(config) = &options.config {
-        let mut lb = Command::new(optimized::build(workspace)?);
-        lb.args(["run", "--config"]).arg(config);
-        if let Some(interface) = &options.interface {
-            lb.args(["--interface", interface, "--prefer-xdp"]);
-        }
-        return Ok(lb);
+    if options.url.is_some() || options.config.is_some() {
+        return run_on_host(workspace, options);
     }
-    Binaries::lab().build(workspace)?;
+    let privileges = get_privileges(Need::Lab, "the demo runs on loopback, with lb as a proxy");
+    Binaries::lab().build(&setup::prepare(workspace, privileges, Purpose::Running)?)?;
     let mut lab = Command::new(workspace.binary(Profile::Dev, "lab"));
     lab.arg(if options.tour { "tour" } else { "up" });
-    Ok(lab)
+    exec(&mut privileges.unwrap_or(Privileges::Own).apply(lab))
+}
+
+fn run_on_host(workspace: &Workspace, options: &Options) -> Result<()> {
+    options.check()?;
+    let privileges = get_privileges(
+        Need::Balancer,
+        "lb can only be a proxy; a file needs hook = \"none\"",
+    );
+    let may_start =
+        privileges.is_none() || options.link_question().is_none_or(|it| consent::ask(&it));
+    let program = optimized::build(&setup::prepare(workspace, privileges, Purpose::Building)?)?;
+    let privileges = privileges.unwrap_or(Privileges::Own);
+    let typed = format!("{}{}", privileges.prefix(), program.display());
+    if !may_start {
+        bail!(
+            "lb is built, but not started. To keep the link up, put hook = \"tc\" at the top of a \
+             file, such as that of `lb init URL`, and run: {typed} run FILE"
+        );
+    }
+    eprintln!("xtask: in another terminal, run: {typed} stats");
+    let mut lb = Command::new(program);
+    lb.args(options.lb_arguments());
+    exec(&mut privileges.apply(lb))
+}
+
+/// Prints the `consequence` if there are no privileges.
+fn get_privileges(need: Need, consequence: &str) -> Option<Privileges> {
+    let report = |why: &anyhow::Error| eprintln!("xtask: {why}\nxtask: {consequence}");
+    Privileges::get(need).inspect_err(report).ok()
+}
+
+impl Options {
+    /// Finds typing errors before the build, which takes minutes.
+    fn check(&self) -> Result<()> {
+        // With sudo, `lb` may be able to read a directory that the user cannot.
+        let is_missing = |file: &Path| file.try_exists().is_ok_and(|exists| !exists);
+        if let Some(file) = self.config.as_ref().filter(|file| is_missing(file)) {
+            bail!(
+                "{} does not exist; the README shows a file, and a URL needs none",
+                file.display()
+            );
+        }
+        if let Some(url) = &self.url {
+            ensure!(
+                url.contains("://"),
+                "the URL has no system; write raft://HOST:PORT,HOST:PORT, or --config FILE"
+            );
+        }
+        if let Some((name, ip)) = self.interface.as_ref().zip(which("ip")) {
+            let link = output_of(Command::new(ip).args(["link", "show", "dev", name]));
+            ensure!(
+                link.is_some(),
+                "there is no interface {name}; `ip -brief address` lists them"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the question to ask if `lb` may attach XDP to a real NIC.
+    fn link_question(&self) -> Option<String> {
+        let nic = match &self.interface {
+            Some(name) if Path::new("/sys/devices/virtual/net").join(name).exists() => return None,
+            Some(name) => name,
+            None => "a NIC of this host",
+        };
+        Some(format!(
+            "lb may attach XDP to {nic}, for which many drivers take the link down for some \
+             seconds. Start lb after the build?"
+        ))
+    }
+
+    fn lb_arguments(&self) -> Vec<OsString> {
+        let mut arguments = vec![OsString::from("run")];
+        arguments.extend(self.url.iter().map(OsString::from));
+        if let Some(file) = &self.config {
+            arguments.extend(["--config".into(), file.into()]);
+        }
+        if let Some(name) = &self.interface {
+            arguments.extend(["--interface", name, "--prefer-xdp"].map(OsString::from));
+        }
+        [arguments, self.lb_options.clone()].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches as _;
+
+    use super::*;
+
+    fn parse(line: &str) -> Result<Options> {
+        let command = Options::augment_args(clap::Command::new("run").no_binary_name(true));
+        Ok(Options::from_arg_matches(
+            &command.try_get_matches_from(line.split(' '))?,
+        )?)
+    }
+
+    #[test]
+    fn an_interface_needs_a_url_or_a_file() {
+        let arguments = |line| parse(line).unwrap().lb_arguments().join(" ".as_ref());
+        assert_eq!(
+            arguments("--interface eth0 raft://a:1 -- --tls"),
+            "run raft://a:1 --interface eth0 --prefer-xdp --tls"
+        );
+        assert_eq!(arguments("--config a.toml"), "run --config a.toml");
+        for line in ["--interface eth0", "--config a raft://a", "--tour raft://a"] {
+            assert!(parse(line).is_err(), "{line}");
+        }
+        for line in ["--config /no/such/file", "n1:8081"] {
+            assert!(parse(line).unwrap().check().is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn only_a_virtual_interface_needs_no_question() {
+        let question = |line| parse(line).unwrap().link_question();
+        assert_eq!(question("--interface lo raft://a"), None);
+        assert!(
+            question("--interface enp9s9 raft://a")
+                .unwrap()
+                .contains("enp9s9")
+        );
+        assert!(question("--config a.toml").is_some());
+    }
 }

@@ -7,8 +7,9 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::build::{Binaries, Profile};
+use crate::privileges::{Need, Privileges};
 use crate::setup;
-use crate::step::{exec, run as run_command, step};
+use crate::step::exec;
 use crate::workspace::Workspace;
 
 /// The browser and the web page's preferred font: for each, a path that exists if it is installed,
@@ -20,17 +21,14 @@ const REQUIREMENTS: [(&str, &str); 2] = [
 
 /// Installs and builds what is needed, and replaces this process with the screenshot program.
 pub fn take(workspace: &Workspace) -> Result<()> {
-    setup::require_root("load eBPF programs and create network namespaces")?;
+    let privileges = Privileges::get(Need::Lab)?;
     setup::install(setup::Purpose::Running)?;
     let missing = REQUIREMENTS
         .iter()
         .filter(|(path, _)| !Path::new(path).exists());
     let missing: Vec<&str> = missing.map(|(_, package)| *package).collect();
     if !missing.is_empty() {
-        setup::update_package_lists()?;
-        step(format!("installing {}", missing.join(" and ")), || {
-            run_command(&mut setup::install_command(&missing))
-        })?;
+        setup::Manager::Apt.install(&missing)?;
     }
     let packages = ["lb-userspace", "raft-node", "lb-tests"];
     Binaries::new(Profile::Dev, &packages).build(workspace)?;
@@ -40,5 +38,5 @@ pub fn take(workspace: &Workspace) -> Result<()> {
     command.args(["--uts", "sh", "-c", script]);
     command.arg(workspace.binary(Profile::Dev, "screenshots"));
     command.arg(workspace.source("docs/guides/page"));
-    exec(&mut command)
+    exec(&mut privileges.apply(command))
 }

@@ -6,15 +6,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::Result;
 use lb_toolchain::{output_of, which};
 
 use crate::python;
-use crate::setup::{
-    BENCHMARK_PROGRAMS, STREAM_MODULE, has_stream_module, install_command, is_root,
-    update_package_lists,
-};
-use crate::step::{run as run_command, step};
+use crate::setup::{BENCHMARK_PROGRAMS, Manager, STREAM_MODULE, has_stream_module};
 use crate::test::Suite;
 use crate::workspace::Workspace;
 
@@ -65,7 +60,6 @@ const DEBOOTSTRAP: Requirement = ("debootstrap", "debootstrap");
 const PIP: Requirement = ("pip3", "python3-pip");
 const RPM: Requirement = ("rpmbuild", "rpm");
 const SCAN_PACKAGES: Requirement = ("dpkg-scanpackages", "dpkg-dev");
-const TMUX: Requirement = ("tmux", "tmux");
 /// The PyPI package that validates manifests against the Kubernetes schemas.
 const MANIFEST_VALIDATOR: &str = "kubernetes-validate==1.37.0";
 /// Debian's directory for PostgreSQL. The programs are in `VERSION/bin`, and not in `PATH`.
@@ -73,52 +67,24 @@ const POSTGRESQL: &str = "/usr/lib/postgresql";
 /// Exists if systemd is the init system.
 const SYSTEMD: &str = "/run/systemd/system";
 
-/// What to do if packages are missing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Permission {
-    /// Install them.
-    Install,
-    /// Only print the command that installs them. Debian starts the new services at once and after
-    /// each boot, so the operator has to decide.
-    Ask,
-    /// They cannot be installed.
-    None,
-}
-
-/// Installs missing packages, which requires root and `apt-get`. On a machine with systemd, Debian
-/// would start the servers as services, so this only prints the command, unless `CI` is set.
-///
-/// # Errors
-/// If `apt-get` fails.
-pub fn install(suites: &BTreeSet<Suite>) -> Result<()> {
+/// Installs missing packages, or prints why it cannot. On a machine with systemd, Debian would start
+/// the servers at once and after each boot, so this only prints the command, unless `CI` is set.
+pub fn install(suites: &BTreeSet<Suite>) {
     let missing: BTreeSet<_> = suites.iter().flat_map(|&suite| missing(suite)).collect();
     if missing.is_empty() {
-        return Ok(());
+        return;
     }
     let packages: Vec<&str> = missing.into_iter().collect();
-    let names = packages.join(" ");
     let has_services =
         !suites.is_disjoint(&[Suite::Servers, Suite::Versions, Suite::Tools, Suite::Bench].into());
-    match permission(has_services) {
-        Permission::Install => {
-            update_package_lists()?;
-            let description = format!("installing packages for the tests: {names}");
-            step(description, || run_command(&mut install_command(&packages)))
-        }
-        Permission::Ask => {
-            eprintln!(
-                "xtask: some tests require servers that Debian would start as services. \
-                 To install them: apt-get install --no-install-recommends {names}"
-            );
-            Ok(())
-        }
-        Permission::None => {
-            eprintln!(
-                "xtask: some tests will be skipped, because these Debian packages are \
-                 missing and cannot be installed without root and apt-get: {names}"
-            );
-            Ok(())
-        }
+    if has_services && Path::new(SYSTEMD).exists() && std::env::var_os("CI").is_none() {
+        eprintln!(
+            "xtask: some tests require servers that Debian would start as services. \
+             To install them: apt-get install --no-install-recommends {}",
+            packages.join(" ")
+        );
+    } else if let Err(error) = Manager::Apt.install(&packages) {
+        eprintln!("xtask: some tests will be skipped: {error:#}");
     }
 }
 
@@ -137,13 +103,14 @@ pub fn install_manifest_validator(workspace: &Workspace) {
 fn requirements(suite: Suite) -> Vec<Requirement> {
     match suite {
         Suite::Unit
+        | Suite::Lab
         | Suite::Variants
         | Suite::Endurance
         | Suite::Upgrade
         | Suite::OldUpgrades
         | Suite::Drivers
         | Suite::Kernels => Vec::new(),
-        Suite::Lab => vec![TMUX],
+        Suite::Newcomer => vec![DEBOOTSTRAP],
         // Its other packages are only unpacked.
         Suite::Containers => vec![PIP],
         Suite::Acceptance => vec![DEBOOTSTRAP, PIP, ("mke2fs", "e2fsprogs")],
@@ -170,7 +137,6 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
         ],
         Suite::Tools => vec![
             PIP,
-            TMUX,
             ("chromium", "chromium"),
             ("halog", "haproxy"),
             ("prometheus", "prometheus"),
@@ -188,16 +154,6 @@ fn missing(suite: Suite) -> Vec<&'static str> {
         missing.push(STREAM_MODULE);
     }
     missing.into_iter().map(|(_, package)| package).collect()
-}
-
-fn permission(has_services: bool) -> Permission {
-    if which("apt-get").is_none() || !is_root() {
-        Permission::None
-    } else if has_services && Path::new(SYSTEMD).exists() && std::env::var_os("CI").is_none() {
-        Permission::Ask
-    } else {
-        Permission::Install
-    }
 }
 
 /// Returns true if a program, a file or a user exists; see [`Requirement`].

@@ -4,19 +4,21 @@
 //! anything. [`Install`] is a single installation. If everything is installed, the command ends at
 //! once.
 
+mod system;
+mod toolchain;
+
 use std::fmt;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
 use clap::Args;
-use lb_toolchain::{
-    COMPILER_PACKAGES, Compiler, LINKER_VERSION, LLVM, NIGHTLY, PREBUILT_LINKER_VERSION, output_of,
-    search_path_variable, which,
-};
+use lb_toolchain::{Compiler, LINKER_VERSION, Rustc, find_linker, which};
 
-use crate::step::{run as run_command, step};
+pub use self::system::{Manager, apt, update_package_lists};
+pub use self::toolchain::COMPILER_PACKAGES;
+use self::toolchain::Source;
+use crate::privileges::Privileges;
+use crate::step::step;
 use crate::workspace::Workspace;
 
 /// Programs that the lab uses, and their Debian packages.
@@ -26,6 +28,8 @@ const TOOLS: [(&str, &str); 4] = [
     ("nft", "nftables"),
     ("curl", "curl"),
 ];
+/// Further programs that the tests in the lab use.
+const TEST_TOOLS: [(&str, &str); 2] = [("tmux", "tmux"), ("sysctl", "procps")];
 /// libFuzzer is written in C++.
 const CPP_COMPILER: (&str, &str) = ("c++", "g++");
 /// The programs that the benchmarks compare with. nginx's stream module is not a program, see
@@ -57,8 +61,10 @@ pub struct Options {
 pub enum Purpose {
     /// `build`: compiler and linker.
     Building,
-    /// `run` and `test`: also the tools of the lab.
+    /// `run`: also the tools of the lab.
     Running,
+    /// `test`: also the tools of the lab and of its tests.
+    Testing,
     /// `fuzz`: also a C++ compiler.
     Fuzzing,
     /// The end-to-end benchmarks: also the programs to compare with.
@@ -76,13 +82,16 @@ pub fn install(purpose: Purpose) -> Result<()> {
     install_missing(Path::new("/"), purpose, false)
 }
 
-/// Prepares `run` and `test`, and returns the workspace to build in. Only root can load kernel
-/// programs or create a lab, so nothing is installed for other users. If they have no eBPF
-/// toolchain, `lb` is built without the kernel program.
-pub fn prepare_running(workspace: &Workspace) -> Result<Workspace> {
-    if is_root() {
-        install(Purpose::Running)?;
-    } else if !Machine::inspect(Path::new("/"), Purpose::Building).is_complete() {
+/// Prepares `run` and `test`, and returns the workspace to build in. Without privileges, no kernel
+/// program can be loaded, so nothing is installed; `lb` then has none if the toolchain is missing.
+pub fn prepare(
+    workspace: &Workspace,
+    privileges: Option<Privileges>,
+    purpose: Purpose,
+) -> Result<Workspace> {
+    if privileges.is_some() {
+        install(purpose)?;
+    } else if Compiler::find().and(find_linker()).is_none() {
         eprintln!("xtask: no eBPF toolchain: lb is built for hook = \"none\" only");
         return Ok(workspace.proxy_only());
     }
@@ -95,28 +104,13 @@ pub fn prepare_running(workspace: &Workspace) -> Result<Workspace> {
 /// # Errors
 /// If something has to be installed by the user, the error lists it.
 fn install_missing(root: &Path, purpose: Purpose, dry_run: bool) -> Result<()> {
-    let mut machine = Machine::inspect(root, purpose);
-    if machine.is_complete() {
-        return Ok(());
-    }
-    if machine.apt && machine.may_need_packages() && !dry_run {
-        require_root("install Debian packages")?;
-        update_package_lists()?;
-    }
-    machine.debian_compiler_available = machine.apt && package_exists(COMPILER_PACKAGES[1]);
-    for install in plan(&machine)? {
-        if dry_run {
-            eprintln!("xtask: dry run, skipped: {install}");
-        } else {
-            step(&install, || run_command(&mut install.command()))?;
+    for install in plan(&Machine::inspect(root, purpose))? {
+        match &install {
+            _ if dry_run => eprintln!("xtask: dry run, skipped: {install}"),
+            Install::Packages(manager, packages) => manager.install(packages)?,
+            Install::Compiler(sources) => toolchain::install_compiler(sources)?,
+            Install::Linker => step(&install, toolchain::install_linker)?,
         }
-    }
-    if dry_run {
-        return Ok(());
-    }
-    let after = Machine::inspect(root, purpose);
-    if !after.is_complete() {
-        bail!("still missing after the installation: {after}");
     }
     Ok(())
 }
@@ -127,363 +121,192 @@ pub fn has_stream_module(root: &Path) -> bool {
 }
 
 /// The installed dependencies of this machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 struct Machine {
-    compiler: Option<Compiler>,
+    /// True if any compiler can build the kernel programs.
+    compiler: bool,
+    /// True if that compiler has its sources.
+    sources: bool,
+    /// True if the user's compiler has the LLVM that the linker needs.
+    llvm_fits: bool,
     linker: bool,
-    llvm: bool,
     missing_tools: Vec<(&'static str, &'static str)>,
-    apt: bool,
-    /// True if Debian's eBPF compiler can be installed.
-    debian_compiler_available: bool,
+    manager: Option<Manager>,
     rustup: bool,
-    binstall: bool,
+    /// True if micromamba can get the sources for an installed compiler.
+    conda: bool,
 }
 
 impl Machine {
     fn inspect(root: &Path, purpose: Purpose) -> Self {
         let is_own_system = root == Path::new("/");
-        let is_installed = |program: &str| is_own_system && which(program).is_some();
-        let tools = match purpose {
+        let mut missing_tools = match purpose {
             Purpose::Building => Vec::new(),
             Purpose::Running => TOOLS.to_vec(),
+            Purpose::Testing => [&TOOLS[..], &TEST_TOOLS].concat(),
             Purpose::Fuzzing => vec![CPP_COMPILER],
             Purpose::Benchmarks => [&TOOLS[..], &BENCHMARK_PROGRAMS].concat(),
         };
-        let mut missing_tools: Vec<_> = tools
-            .into_iter()
-            .filter(|(program, _)| !is_installed(program))
-            .collect();
+        missing_tools.retain(|(program, _)| !is_own_system || which(program).is_none());
         if purpose == Purpose::Benchmarks && !has_stream_module(root) {
             missing_tools.push(STREAM_MODULE);
         }
+        let compiler = Compiler::find().filter(|_| is_own_system);
         Self {
-            compiler: if is_own_system {
-                Compiler::find(root)
-            } else {
-                None
-            },
-            linker: is_installed("bpf-linker"),
-            llvm: root
-                .join(format!("usr/lib/llvm-{LLVM}/include/llvm-c"))
-                .exists(),
+            compiler: compiler.is_some(),
+            sources: compiler.is_some_and(|compiler| compiler.uses_sources()),
+            llvm_fits: Rustc::of_user().is_some(),
+            linker: is_own_system && find_linker().is_some(),
             missing_tools,
-            apt: which("apt-get").is_some(),
-            debian_compiler_available: false,
+            manager: Manager::find(),
             rustup: which("rustup").is_some(),
-            binstall: which("cargo-binstall").is_some(),
+            conda: which("micromamba").is_some() && Rustc::all().iter().any(|it| it.is_tested),
         }
     }
 
-    /// Returns true if Debian packages could provide something that is missing.
-    fn may_need_packages(&self) -> bool {
-        self.compiler.is_none() || !self.missing_tools.is_empty() || (!self.linker && !self.llvm)
-    }
-
-    fn is_complete(&self) -> bool {
-        self.compiler.is_some() && self.linker && self.missing_tools.is_empty()
-    }
-}
-
-impl fmt::Display for Machine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut missing = Vec::new();
-        if self.compiler.is_none() {
-            missing.push("an eBPF compiler");
-        }
-        if !self.linker {
-            missing.push("bpf-linker");
-        }
-        missing.extend(self.missing_tools.iter().map(|(program, _)| program));
-        f.write_str(&missing.join(", "))
+    /// Returns the ways to a better compiler than the installed one, the best way first.
+    fn compiler_sources(&self) -> Vec<Source> {
+        let all = [
+            (Source::RustupComponent, self.rustup && self.llvm_fits),
+            (Source::RustupToolchain, self.rustup),
+            (Source::CondaForge, self.conda),
+            (
+                Source::Debian,
+                !self.compiler && self.manager == Some(Manager::Apt),
+            ),
+        ];
+        let useful = all
+            .into_iter()
+            .filter(|&(_, is_possible)| is_possible && !self.sources);
+        useful.map(|(source, _)| source).collect()
     }
 }
 
 /// A single installation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Install {
-    Packages(Vec<&'static str>),
-    Nightly,
-    LinkerFromSource,
-    LinkerBinary,
-}
-
-impl Install {
-    fn command(&self) -> Command {
-        match self {
-            Self::Packages(packages) => install_command(packages),
-            Self::Nightly => {
-                let mut command = Command::new("rustup");
-                command.args(["toolchain", "install", NIGHTLY]);
-                command.args(["--profile", "minimal", "--component", "rust-src"]);
-                command
-            }
-            Self::LinkerFromSource => {
-                let mut command = Command::new("cargo");
-                command.args(["install", "bpf-linker", "--version", LINKER_VERSION]);
-                command.args(["--locked", "--no-default-features"]);
-                command.args(["--features", &format!("llvm-{LLVM}")]);
-                command.env("LLVM_PREFIX", format!("/usr/lib/llvm-{LLVM}"));
-                command.env("PATH", search_path_variable());
-                // Without optimization, bpf-linker compiles in half the time. It does not run
-                // slower, because LLVM does most of the work.
-                command.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0");
-                command.env("CARGO_PROFILE_RELEASE_DEBUG", "0");
-                // Do not use the target directory of xtask.
-                command.env_remove("CARGO_TARGET_DIR");
-                command
-            }
-            Self::LinkerBinary => {
-                let mut command = Command::new("cargo");
-                command.args(["binstall", "-y"]);
-                command.arg(format!("bpf-linker@{PREBUILT_LINKER_VERSION}"));
-                command
-            }
-        }
-    }
+    Packages(Manager, Vec<&'static str>),
+    /// The first of these sources that works.
+    Compiler(Vec<Source>),
+    Linker,
 }
 
 impl fmt::Display for Install {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Packages(packages) => {
-                write!(f, "installing the Debian packages {}", packages.join(" "))
+            Self::Packages(_, names) => write!(f, "installing the packages {}", names.join(" ")),
+            Self::Compiler(sources) => {
+                let sources: Vec<_> = sources.iter().map(Source::to_string).collect();
+                f.write_str(&sources.join("; or else "))
             }
-            Self::Nightly => write!(f, "installing rustup's {NIGHTLY} with rust-src"),
-            Self::LinkerFromSource => write!(
-                f,
-                "compiling bpf-linker {LINKER_VERSION} against LLVM {LLVM} (about a minute)"
-            ),
-            Self::LinkerBinary => write!(f, "installing bpf-linker {PREBUILT_LINKER_VERSION}"),
+            Self::Linker => write!(f, "compiling bpf-linker {LINKER_VERSION} (about a minute)"),
         }
     }
 }
 
-/// Returns what to install on `machine`, in this order.
+/// Returns what to install on `machine`. Steps that ask the user come before long ones.
 ///
 /// # Errors
 /// If something has to be installed by the user, the error lists it.
 fn plan(machine: &Machine) -> Result<Vec<Install>> {
-    let mut packages = Vec::new();
-    let mut installs = Vec::new();
-    let mut manual_steps = Vec::new();
-
-    let uses_debian_compiler = match &machine.compiler {
-        Some(Compiler::Debian(_)) => true,
-        Some(Compiler::Nightly) => false,
-        None if machine.debian_compiler_available => {
-            packages.extend(COMPILER_PACKAGES);
-            true
+    let (mut installs, mut by_hand) = (Vec::new(), Vec::new());
+    let tools = machine.missing_tools.iter();
+    match machine.manager {
+        Some(manager) if !machine.missing_tools.is_empty() => {
+            let packages = tools.map(|(_, package)| manager.name_of(package));
+            installs.push(Install::Packages(manager, packages.collect()));
         }
-        None if machine.rustup => {
-            installs.push(Install::Nightly);
-            false
-        }
-        None => {
-            manual_steps.push(format!(
-                "rustup with the toolchain {NIGHTLY} and its component rust-src"
-            ));
-            false
-        }
-    };
-    if !machine.linker {
-        if machine.llvm || (uses_debian_compiler && machine.apt) {
-            if !machine.llvm {
-                packages.push("llvm-22-dev");
-            }
-            installs.push(Install::LinkerFromSource);
-        } else if machine.binstall {
-            installs.push(Install::LinkerBinary);
-        } else {
-            manual_steps.push(format!(
-                "bpf-linker (`cargo binstall bpf-linker@{PREBUILT_LINKER_VERSION}`, or this \
-                 version from its release page)"
-            ));
+        _ => {
+            by_hand.extend(tools.map(|(program, package)| {
+                format!("{program} (often in a package named {package})")
+            }))
         }
     }
-    for &(program, package) in &machine.missing_tools {
-        if machine.apt {
-            packages.push(package);
-        } else {
-            manual_steps.push(format!("{program} (often in a package named {package})"));
-        }
+    let sources = machine.compiler_sources();
+    if !sources.is_empty() {
+        installs.push(Install::Compiler(sources));
+    } else if !machine.compiler {
+        by_hand.push("rustup (https://rustup.rs)".to_owned());
     }
-    if !manual_steps.is_empty() {
-        bail!(
-            "please install the following and try again: {}",
-            manual_steps.join("; ")
-        );
-    }
-    if !packages.is_empty() {
-        installs.insert(0, Install::Packages(packages));
-    }
-    Ok(installs)
-}
-
-/// Returns an error if the user is not root. `reason` completes the sentence "root is needed to …".
-pub fn require_root(reason: &str) -> Result<()> {
-    if !is_root() {
-        let arguments: Vec<String> = std::env::args().skip(1).collect();
-        bail!(
-            "root is needed to {reason}; run: sudo -E env PATH=$PATH cargo xtask {}",
-            arguments.join(" ")
-        );
-    }
-    Ok(())
-}
-
-/// Returns true if the effective user is root. The effective user is the owner of the process's
-/// directory in `/proc`.
-pub fn is_root() -> bool {
-    std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
-}
-
-/// Returns an `apt-get` command that asks no questions and waits for other running instances.
-pub fn apt() -> Command {
-    let mut command = Command::new("apt-get");
-    command.env("DEBIAN_FRONTEND", "noninteractive");
-    command.args(["-o", "DPkg::Lock::Timeout=300"]);
-    command
-}
-
-/// Downloads the lists of Debian packages.
-pub fn update_package_lists() -> Result<()> {
-    step("updating the package lists", || {
-        run_command(apt().args(["update", "-qq"]))
-    })
-}
-
-/// Returns the command that installs Debian packages.
-pub fn install_command(packages: &[&str]) -> Command {
-    let mut command = apt();
-    command.args(["install", "-y", "-qq", "--no-install-recommends"]);
-    // `rustc-web` conflicts with Debian's `rustc`. Only the user may decide to remove `rustc`.
-    command.arg("--no-remove").args(packages);
-    command
-}
-
-/// Returns true if a version of `package` is in the package lists.
-fn package_exists(package: &str) -> bool {
-    let policy = output_of(
-        Command::new("apt-cache")
-            .env("LC_ALL", "C")
-            .args(["policy", package]),
+    installs.extend((!machine.linker).then_some(Install::Linker));
+    ensure!(
+        by_hand.is_empty(),
+        "please install the following and try again: {}",
+        by_hand.join("; ")
     );
-    policy.is_some_and(|policy| has_candidate(&policy))
-}
-
-/// Parses the output of `apt-cache policy`.
-fn has_candidate(policy: &str) -> bool {
-    policy
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("Candidate:"))
-        .any(|version| version.trim() != "(none)")
+    Ok(installs)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::step::command_line;
 
-    /// A fresh Debian with rustup's stable toolchain only.
-    fn fresh_debian() -> Machine {
+    /// A fresh system with rustup's stable toolchain only.
+    fn fresh(manager: Option<Manager>) -> Machine {
         Machine {
-            compiler: None,
-            linker: false,
-            llvm: false,
-            missing_tools: vec![("ethtool", "ethtool")],
-            apt: true,
-            debian_compiler_available: true,
+            missing_tools: TOOLS[..2].to_vec(),
+            manager,
             rustup: true,
-            binstall: false,
+            llvm_fits: true,
+            ..Machine::default()
         }
     }
 
     #[test]
-    fn a_fresh_debian_gets_its_packages_first_and_then_the_linker() {
-        assert_eq!(
-            plan(&fresh_debian()).unwrap(),
-            [
-                Install::Packages(vec![
-                    "rustc-web",
-                    "libstd-rust-web-dev-bpf",
-                    "llvm-22-dev",
-                    "ethtool"
-                ]),
-                Install::LinkerFromSource,
-            ]
-        );
-    }
-
-    #[test]
-    fn only_what_is_missing_is_installed() {
-        let debian = Some(Compiler::Debian("/usr/bin/rustc".into()));
-        let machine = Machine {
-            compiler: debian,
-            llvm: true,
-            ..fresh_debian()
-        };
-        assert_eq!(
-            plan(&machine).unwrap(),
-            [
-                Install::Packages(vec!["ethtool"]),
-                Install::LinkerFromSource
-            ]
-        );
-        let machine = Machine {
-            linker: true,
-            missing_tools: vec![],
-            ..machine
-        };
-        assert!(machine.is_complete());
-        assert!(!machine.may_need_packages());
-        assert!(plan(&machine).unwrap().is_empty());
-    }
-
-    #[test]
-    fn a_machine_without_debians_compiler_gets_rustups_nightly() {
-        let machine = Machine {
-            debian_compiler_available: false,
-            binstall: true,
-            missing_tools: vec![],
-            ..fresh_debian()
-        };
-        assert_eq!(
-            plan(&machine).unwrap(),
-            [Install::Nightly, Install::LinkerBinary]
-        );
-        let machine = Machine {
-            llvm: true,
-            ..machine
-        };
-        assert_eq!(
-            plan(&machine).unwrap(),
-            [Install::Nightly, Install::LinkerFromSource]
-        );
-    }
-
-    #[test]
-    fn the_nightly_has_a_date_and_each_linker_has_a_version() {
-        for (install, part) in [
-            (Install::Nightly, " nightly-20"),
-            (Install::LinkerFromSource, " --version 0."),
-            (Install::LinkerBinary, " bpf-linker@0."),
+    fn each_distribution_gets_the_same_toolchain() {
+        let sources = [
+            Source::RustupComponent,
+            Source::RustupToolchain,
+            Source::Debian,
+        ];
+        for (manager, ip, sources) in [
+            (Manager::Apt, "iproute2", &sources[..]),
+            (Manager::Dnf, "iproute", &sources[..2]),
         ] {
-            let line = command_line(&install.command());
-            assert!(line.contains(part), "{line}");
+            let expected = [
+                Install::Packages(manager, vec![ip, "ethtool"]),
+                Install::Compiler(sources.to_vec()),
+                Install::Linker,
+            ];
+            assert_eq!(plan(&fresh(Some(manager))).unwrap(), expected);
         }
+    }
+
+    #[test]
+    fn a_compiler_with_another_llvm_gets_a_second_toolchain() {
+        let machine = Machine {
+            llvm_fits: false,
+            ..fresh(None)
+        };
+        assert_eq!(machine.compiler_sources(), [Source::RustupToolchain]);
+    }
+
+    #[test]
+    fn debians_compiler_is_only_enough_if_the_sources_cannot_be_had() {
+        let mut machine = Machine {
+            compiler: true,
+            linker: true,
+            manager: Some(Manager::Apt),
+            ..Machine::default()
+        };
+        assert_eq!(plan(&machine).unwrap(), []);
+        machine.conda = true;
+        assert_eq!(
+            plan(&machine).unwrap(),
+            [Install::Compiler(vec![Source::CondaForge])]
+        );
+        machine.sources = true;
+        assert_eq!(plan(&machine).unwrap(), []);
     }
 
     #[test]
     fn the_error_lists_everything_to_install_by_hand() {
         let machine = Machine {
-            apt: false,
-            debian_compiler_available: false,
             rustup: false,
-            ..fresh_debian()
+            ..fresh(None)
         };
         let error = plan(&machine).unwrap_err().to_string();
-        for name in ["rust-src", "bpf-linker", "ethtool"] {
+        for name in ["rustup", "iproute2", "ethtool"] {
             assert!(error.contains(name), "{name} is not in: {error}");
         }
     }
@@ -492,8 +315,7 @@ mod tests {
     fn everything_is_missing_in_an_empty_root() {
         let root = tempfile::tempdir().unwrap();
         let machine = Machine::inspect(root.path(), Purpose::Running);
-        assert_eq!(machine.compiler, None);
-        assert!(!machine.linker && !machine.llvm);
+        assert!(!machine.compiler && !machine.linker);
         assert_eq!(machine.missing_tools, TOOLS);
         let building = Machine::inspect(root.path(), Purpose::Building);
         assert_eq!(building.missing_tools, []);
@@ -506,13 +328,9 @@ mod tests {
     }
 
     #[test]
-    fn a_package_without_a_candidate_does_not_exist() {
-        assert!(has_candidate(
-            "rustc-web:\n  Installed: (none)\n  Candidate: 1.96.0\n"
-        ));
-        assert!(!has_candidate(
-            "rustc-web:\n  Installed: (none)\n  Candidate: (none)\n"
-        ));
-        assert!(!has_candidate(""));
+    fn the_manual_names_the_versions_that_setup_installs() {
+        let manual = include_str!("../../docs/start/install.md");
+        assert!(manual.contains(&format!("rustup toolchain install {} ", lb_toolchain::RUST)));
+        assert!(manual.contains(&format!("bpf-linker --version {LINKER_VERSION} ")));
     }
 }

@@ -16,8 +16,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Instant;
-use std::{env, thread};
+use std::{env, fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum};
@@ -30,6 +31,8 @@ use self::selection::Selection;
 pub use self::suite::Suite;
 use self::summary::{SuiteResult, summarize};
 use self::tier::Tier;
+use crate::build::Profile;
+use crate::privileges::{Need, Privileges};
 use crate::step::step;
 use crate::workspace::Workspace;
 use crate::{arm64, kernels, setup};
@@ -41,7 +44,7 @@ use crate::{arm64, kernels, setup};
 )]
 pub struct Options {
     /// A tier, or suites. Any other word selects the tests with that word in their name
-    /// [default: quick; without root: unit]
+    /// [default: quick; without privileges: unit]
     #[arg(value_name = "TIER|SUITE|NAME")]
     words: Vec<String>,
     /// Leave out the tests that a smaller tier has
@@ -54,6 +57,9 @@ pub struct Options {
     /// progress and failures]
     #[arg(long, short)]
     verbose: bool,
+    /// Only run the binaries in this file of cargo's messages. xtask passes it to itself through sudo
+    #[arg(long, hide = true)]
+    built: Option<PathBuf>,
     #[command(flatten)]
     kernels: kernels::Options,
 }
@@ -65,23 +71,34 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         selection.has_suite(Suite::Kernels) || !options.kernels.has_files(),
         "--kernel needs the suite `kernels`; run: cargo xtask test kernels --kernel FILE"
     );
-    if options.words.is_empty() && !setup::is_root() && env::var_os("CI").is_none() {
+    if let Some(messages) = &options.built {
+        let binaries = Binary::under_sudo(&fs::read_to_string(messages)?);
+        return run_jobs(workspace, options, &select_jobs(&binaries, &selection)?);
+    }
+    let needs_lab = Suite::all().any(|suite| suite != Suite::Unit && selection.has_suite(suite));
+    let (privileges, skipped) = match needs_lab.then(|| Privileges::get(Need::Lab)).transpose() {
+        Ok(privileges) => (privileges, None),
+        Err(why) => (None, Some(format!("SKIPPED: the tests in the lab: {why}"))),
+    };
+    if let Some(skipped) = &skipped {
+        eprintln!("xtask: {skipped}");
         // Each test of the lab would only be skipped. In CI, these tests must fail instead.
-        selection = Selection::of_suite(Suite::Unit);
-        eprintln!(
-            "xtask: without root, only the suite `unit` runs, with real connections through the \
-             proxy; for the lab: sudo -E env PATH=$PATH cargo xtask test"
-        );
+        if options.words.is_empty() && env::var_os("CI").is_none() {
+            selection = Selection::of_suite(Suite::Unit);
+        }
     }
     let mut result = Ok(());
     if Suite::all().any(|suite| suite != Suite::Arm64 && selection.has_suite(suite)) {
-        result = run_built_for_host(workspace, options, &selection);
+        result = run_built_for_host(workspace, options, &selection, privileges);
     }
     if selection.has_suite(Suite::Arm64) {
         result = result.and(arm64::run(workspace));
     }
     if options.words.is_empty() {
         eprintln!("\nthe tiers of the tests:\n{}", list::<Tier>());
+    }
+    if let Some(skipped) = skipped {
+        eprintln!("\nxtask: {skipped}");
     }
     result
 }
@@ -91,14 +108,20 @@ fn run_built_for_host(
     workspace: &Workspace,
     options: &Options,
     selection: &Selection,
+    privileges: Option<Privileges>,
 ) -> Result<()> {
-    let workspace = &setup::prepare_running(workspace)?;
-    let binaries = step("building the programs and the tests", || {
+    let workspace = &setup::prepare(workspace, privileges, setup::Purpose::Testing)?;
+    let messages = step("building the programs and the tests", || {
         Binary::compile(workspace, selection)
     })?;
+    let binaries = Binary::from_messages(&messages);
     let mut result = Ok(());
     if Suite::all().any(|suite| !suite.repeats_tests() && selection.has_suite(suite)) {
-        result = run_jobs(workspace, options, &select_jobs(&binaries, selection)?);
+        let jobs = select_jobs(&binaries, selection)?;
+        result = match privileges {
+            Some(Privileges::Sudo) => run_through_sudo(workspace, &jobs, &messages),
+            _ => run_jobs(workspace, options, &jobs),
+        };
     }
     if selection.has_suite(Suite::Kernels) {
         let lab = binaries.iter().find(|binary| binary.uses_lab);
@@ -133,15 +156,36 @@ fn select_jobs<'a>(binaries: &'a [Binary], selection: &Selection) -> Result<Vec<
     Ok(jobs)
 }
 
+/// Prepares the suites as the user, and then runs all jobs in one call of sudo. With a call for each
+/// test, the password could expire during the run.
+fn run_through_sudo(workspace: &Workspace, jobs: &[Job<'_>], messages: &str) -> Result<()> {
+    let suites = jobs.iter().map(|job| job.suite).collect();
+    thread::scope(|scope| Preparation::start(scope, workspace, &suites).wait_for(Stage::Built))?;
+    let file = workspace.build_directory(Profile::Dev).join("tests.json");
+    fs::write(&file, messages)?;
+    // Not `current_exe`: the build of the tests may have replaced that file.
+    let mut xtask = Command::new(workspace.binary(Profile::Dev, "xtask"));
+    xtask
+        .args(["test", "--built"])
+        .arg(file)
+        .args(env::args_os().skip(2));
+    ensure!(
+        Privileges::Sudo.apply(xtask).status()?.success(),
+        "the run through sudo failed"
+    );
+    Ok(())
+}
+
 /// Runs the jobs while their suites are prepared, and prints the summary.
 fn run_jobs(workspace: &Workspace, options: &Options, jobs: &[Job<'_>]) -> Result<()> {
     let _guard = Guard::start(workspace)?;
     let cpus = thread::available_parallelism().map_or(1, NonZero::get);
     let parallel = |suite: Suite| options.jobs.map_or(suite.jobs(cpus), usize::from);
-    let suites: BTreeSet<Suite> = jobs.iter().map(|job| job.suite).collect();
+    let unprepared = jobs.iter().filter(|_| options.built.is_none());
+    let suites: BTreeSet<Suite> = unprepared.map(|job| job.suite).collect();
     let (progress, started) = (Progress::new(jobs.len(), options.verbose), Instant::now());
     let finished = thread::scope(|scope| {
-        let mut preparation = Preparation::start(scope, workspace, &suites)?;
+        let mut preparation = Preparation::start(scope, workspace, &suites);
         let wait_until_prepared = |suite| preparation.wait_for(Stage::of(suite));
         progress.show_during(|| runner::run(jobs, parallel, wait_until_prepared, &progress))
     })?;
@@ -169,9 +213,11 @@ fn list<T: ValueEnum>() -> String {
 
 /// Compiles only `tests/it`, with the programs of the lab, and returns its path.
 pub fn compile_lab_tests(workspace: &Workspace) -> Result<PathBuf> {
-    let binaries =
+    let messages =
         Binary::compile_targets(workspace, &["--bin=raft-node", "--bin=lab", "--test=it"])?;
-    let lab = binaries.into_iter().find(|binary| binary.uses_lab);
+    let lab = Binary::from_messages(&messages)
+        .into_iter()
+        .find(|binary| binary.uses_lab);
     Ok(lab.context("cargo built no tests/it")?.executable)
 }
 

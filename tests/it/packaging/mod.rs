@@ -5,6 +5,7 @@ mod acceptance;
 mod ansible;
 mod debian;
 mod kubernetes;
+mod newcomer;
 mod package;
 pub mod released;
 mod tools;

@@ -1,6 +1,7 @@
 //! The workspace's test binaries, and the tests in them.
 
 use std::env;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -24,12 +25,14 @@ pub struct Binary {
     pub uses_lab: bool,
     pub package: PathBuf,
     pub executable: PathBuf,
+    /// The user and the group to run as, instead of those of this process.
+    user: Option<(u32, u32)>,
 }
 
 impl Binary {
     /// Compiles all test binaries and their programs. One run of cargo builds both: the tests enable
     /// more features of some dependencies, so a second run would compile most crates again.
-    pub fn compile(workspace: &Workspace, selection: &Selection) -> Result<Vec<Self>> {
+    pub fn compile(workspace: &Workspace, selection: &Selection) -> Result<String> {
         // Cargo also builds the programs of each package that has integration tests.
         let mut targets = vec!["--tests", "--bin=lab"];
         // Only the other tiers test the programs for weak memory, which take a minute to compile.
@@ -40,12 +43,27 @@ impl Binary {
         Self::compile_targets(workspace, &targets)
     }
 
-    /// Compiles the targets that these arguments of cargo select, and returns the test binaries.
-    pub fn compile_targets(workspace: &Workspace, targets: &[&str]) -> Result<Vec<Self>> {
+    /// Compiles the targets that these arguments of cargo select, and returns cargo's messages.
+    pub fn compile_targets(workspace: &Workspace, targets: &[&str]) -> Result<String> {
         let mut cargo = workspace.cargo("build");
         cargo.args(WHOLE_WORKSPACE).args(targets);
-        let text = cargo_messages(&mut cargo, "the tests do not compile")?;
-        Ok(text.lines().filter_map(Self::from_message).collect())
+        cargo_messages(&mut cargo, "the tests do not compile")
+    }
+
+    /// Returns the test binaries in cargo's output.
+    pub fn from_messages(text: &str) -> Vec<Self> {
+        text.lines().filter_map(Self::from_message).collect()
+    }
+
+    /// Like [`Self::from_messages`], but only the tests in the lab keep the privileges of sudo. Some
+    /// of the others call cargo, which would leave files of root in the user's directories.
+    pub fn under_sudo(text: &str) -> Vec<Self> {
+        let id = |name| env::var(name).ok()?.parse().ok();
+        let mut binaries = Self::from_messages(text);
+        for binary in binaries.iter_mut().filter(|binary| !binary.uses_lab) {
+            binary.user = id("SUDO_UID").zip(id("SUDO_GID"));
+        }
+        binaries
     }
 
     /// Parses a line of cargo's output. Returns `None` if the line is not about a test binary.
@@ -63,6 +81,7 @@ impl Binary {
             name,
             package: package.to_owned(),
             executable: message["executable"].as_str()?.into(),
+            user: None,
         })
     }
 
@@ -73,6 +92,9 @@ impl Binary {
             .current_dir(&self.package)
             .env("CARGO_MANIFEST_DIR", &self.package)
             .env("PATH", search_path_variable());
+        if let Some((user, group)) = self.user {
+            command.uid(user).gid(group);
+        }
         command
     }
 
@@ -97,6 +119,7 @@ mod tests {
             uses_lab: true,
             package: "/w/tests".into(),
             executable: "/t/it-1".into(),
+            user: None,
         };
         assert_eq!(Binary::from_message(message), Some(expected));
         let other_package = message.replace("/w/tests", "/w/raft-node");

@@ -14,8 +14,8 @@ use super::suite::Suite;
 use crate::step::{run, step};
 use crate::workspace::Workspace;
 use crate::{
-    ansible, clean_debian, conda, containers, kernels, monitoring, newer_debian, package, released,
-    servers,
+    ansible, clean_debian, conda, consent, containers, kernels, monitoring, newer_debian, package,
+    released, servers,
 };
 
 /// How much has to be prepared before a test can start.
@@ -52,13 +52,17 @@ impl<'scope> Preparation<'scope> {
         scope: &'scope Scope<'scope, '_>,
         workspace: &'scope Workspace,
         suites: &'scope BTreeSet<Suite>,
-    ) -> Result<Self> {
-        if suites.contains(&Suite::Lab) {
-            // It needs one small package, and must not wait for those of the other suites.
-            servers::install(&[Suite::Lab].into())?;
+    ) -> Self {
+        // The line with the tests' progress would overwrite the question.
+        let asks = consent::is_interactive();
+        if asks {
+            servers::install(suites);
         }
         let (downloaded, downloads_end) = mpsc::channel();
         let downloads = scope.spawn(move || {
+            if !asks {
+                servers::install(suites);
+            }
             download(workspace, suites)?;
             let _ = downloaded.send(());
             Ok(())
@@ -71,10 +75,10 @@ impl<'scope> Preparation<'scope> {
                 .recv()
                 .map_or(Ok(()), |()| build(workspace, suites))
         });
-        Ok(Self {
+        Self {
             downloads: Some(downloads),
             builds: Some(builds),
-        })
+        }
     }
 
     /// Waits until `stage` is reached.
@@ -97,7 +101,9 @@ fn yield_to_tests() {
 
 /// Installs and downloads programs.
 fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
-    servers::install(suites)?;
+    if suites.contains(&Suite::Newcomer) {
+        clean_debian::install_for_newcomer(workspace)?;
+    }
     if suites.contains(&Suite::Servers) || suites.contains(&Suite::Versions) {
         conda::install(&conda::SERVERS);
     }

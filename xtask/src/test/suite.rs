@@ -30,6 +30,8 @@ pub enum Suite {
     OldUpgrades,
     /// the installed package in a virtual machine with Debian's kernel and systemd
     Acceptance,
+    /// the tour in a clean Debian 13: as a user with sudo, as root, and as root without capabilities
+    Newcomer,
     /// the newest Patroni, PostgreSQL and Redis, and MySQL 5.7
     Versions,
     /// the example with the real d-engine
@@ -101,6 +103,7 @@ impl Suite {
             Self::Tools | Self::Package | Self::Upgrade | Self::Versions | Self::DEngine => cpus,
             // Each of these tests uses all CPUs.
             Self::Acceptance
+            | Self::Newcomer
             | Self::Ansible
             | Self::Containers
             | Self::OldUpgrades

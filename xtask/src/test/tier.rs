@@ -31,6 +31,7 @@ impl Tier {
             | Suite::Upgrade => Self::Ci,
             Suite::OldUpgrades
             | Suite::Acceptance
+            | Suite::Newcomer
             | Suite::Versions
             | Suite::DEngine
             | Suite::Ansible
