@@ -12,6 +12,7 @@ patroni: 5432
 postgres: 5432
 postgresql: 5432
 rabbitmq: 5672
+raft: 8081
 raft-node: 8081
 redis: 6379
 rqlite: 4001

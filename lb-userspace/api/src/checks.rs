@@ -28,6 +28,8 @@ pub enum CheckCause {
     OnlyCheckPort,
     /// The answer contains no role.
     NoRole,
+    /// The server says that it does not lead, and has no way to say that it follows.
+    NotLeader,
 }
 
 impl CheckStatus {

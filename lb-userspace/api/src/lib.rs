@@ -355,6 +355,9 @@ pub struct PoolStatus {
     pub checks: CheckStats,
     /// Why there is no leader, or another problem with the leader decision.
     pub problem: Option<String>,
+    /// What the servers could add to their answers for a safer leader decision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
     /// Source and age of the cluster's member list, or why there is none. `None`: the servers are
     /// from the configuration file.
     #[serde(default)]

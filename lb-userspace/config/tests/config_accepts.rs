@@ -222,13 +222,13 @@ fn a_role_can_be_a_path_with_a_condition() {
     let RoleSource::Paths { leader, replica } = source("db") else {
         panic!("no pages");
     };
-    assert_eq!(replica, RolePage::new("/replica"));
+    assert_eq!(replica, Some(RolePage::new("/replica")));
     assert_eq!(leader.path, "/primary");
     assert!(matches!(leader.condition, Some(Condition::Json(_))));
     let RoleSource::Answer { replica, .. } = source("store") else {
         panic!("no answer");
     };
-    assert!(matches!(replica, Condition::Unless { .. }));
+    assert!(matches!(replica, Some(Condition::Unless { .. })));
     let role = config.pools["cache"].role.as_ref().unwrap();
     assert_eq!(
         role.sentinel,

@@ -274,11 +274,16 @@ impl CheckReport {
         match self.outcome {
             Outcome::ConnectFailed => Some(CheckCause::Network),
             _ if self.only_check_port_refuses() => Some(CheckCause::OnlyCheckPort),
+            Outcome::UnexpectedStatus if self.only_denies_leading() => Some(CheckCause::NotLeader),
             Outcome::UnexpectedStatus | Outcome::UnexpectedContent if has_no_role => {
                 Some(CheckCause::NoRole)
             }
             _ => None,
         }
+    }
+
+    fn only_denies_leading(&self) -> bool {
+        self.http_status == Some(503) && self.role.as_ref().is_some_and(|report| report.may_follow)
     }
 
     /// Returns true if the port for clients has refused the connection.
@@ -437,6 +442,8 @@ pub struct RoleReport {
     pub term: Option<u64>,
     /// True if it accepts writes, and replicates at the same time.
     pub has_both_roles: bool,
+    /// True if it says that it does not lead, and has no way to say that it follows.
+    pub may_follow: bool,
     /// True if it has no connection to the server from which it replicates.
     pub is_disconnected: bool,
     /// If the reported term is not a number, the beginning of the reported text.

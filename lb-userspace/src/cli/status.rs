@@ -273,6 +273,13 @@ fn print_pool(pool: &PoolStatus, concerns: &[Concern], out: &mut dyn Write) -> i
         write!(out, ", {}", Severity::Bad.paint(&problem))?;
     }
     writeln!(out)?;
+    if let Some(note) = &pool.note {
+        writeln!(
+            out,
+            "{}",
+            wrap_for_terminal(&format!("note: {}", printable(note)))
+        )?;
+    }
     // Hide columns that would be empty.
     let any_server = |condition: fn(&ServerStatus) -> bool| pool.servers.iter().any(condition);
     let mut table = Table::new(&pool.servers)

@@ -235,6 +235,7 @@ pub fn status() -> Status {
         ],
         pools: vec![PoolStatus {
             members: None,
+            note: None,
             pods_problem: None,
             knowledge: None,
             has_outdated_file: false,

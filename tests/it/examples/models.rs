@@ -128,7 +128,8 @@ async fn compare(pool: &Pool, model: Word) -> Result<()> {
 fn compare_pages(pool: &Pool, server: &Server, model: Word) -> Result<()> {
     let requests = match &pool.role.as_ref().unwrap().source {
         RoleSource::Paths { leader, replica } => {
-            vec![("GET", &leader.path, ""), ("GET", &replica.path, "")]
+            let pages = [leader].into_iter().chain(replica);
+            pages.map(|page| ("GET", &page.path, "")).collect()
         }
         RoleSource::Answer { page, .. } => {
             vec![("POST", &page.as_ref().unwrap().path, "{}")]

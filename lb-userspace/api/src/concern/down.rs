@@ -86,6 +86,10 @@ impl Failure<'_> {
                     (etcd 3.4: `enable-grpc-gateway: true`)."
                 .to_owned();
         }
+        if check.cause == Some(CheckCause::NotLeader) {
+            return "It runs, but does not lead. That is normal for a follower, which is only UP if it \
+                    passes `role.replica`.".to_owned();
+        }
         if check.cause == Some(CheckCause::NoRole) && reports_no_role(check) {
             return "It runs, but cannot serve in this state: see its own status and log."
                 .to_owned();

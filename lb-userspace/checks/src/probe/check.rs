@@ -101,7 +101,7 @@ pub struct Findings {
     /// See [`CheckReport::http_status`].
     pub http_status: Option<u16>,
     pub identity: Identity,
-    is_last_resort: bool,
+    pub is_last_resort: bool,
     last_role: Option<Role>,
     settings: Option<Arc<CheckSettings>>,
 }
@@ -573,7 +573,7 @@ impl Check {
         };
         let mut result = self.find_role(&answer, found);
         if let Some(expect) = expect.filter(|expect| !expect.matches(&answer)) {
-            let found = role_report::describe_missing_role(&self.server, (expect, expect), &answer);
+            let found = role_report::describe_missing_role(&self.server, (expect, None), &answer);
             result = (
                 Outcome::UnexpectedContent,
                 format!("unexpected result: {found}"),
@@ -597,7 +597,7 @@ impl Check {
         else {
             return (Outcome::Answered, String::new());
         };
-        let (conditions, headers) = ((leader, replica), HeaderMap::new());
+        let (conditions, headers) = ((leader, replica.as_ref()), HeaderMap::new());
         let (report, result) = role_report::evaluate(
             &self.server,
             check,

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use hyper::StatusCode;
 use lb_config::{
-    CheckKind, Condition, JsonTest, Method, ParsedResponse, Pattern, ReplicaTest, RoleCheck,
-    RolePage, RoleRequest, RoleSource, StatusRange,
+    CheckKind, Condition, Evidence, JsonTest, Method, ParsedResponse, Pattern, ReplicaTest,
+    RoleCheck, RolePage, RoleRequest, RoleSource, StatusRange,
 };
 use lb_engine::{Outcome, Role, RoleReport};
 use serde_json::Value as Json;
@@ -66,16 +66,35 @@ pub async fn run(
         return Ok(result);
     };
     let (outcome, detail) = match &check.source {
-        RoleSource::Paths { leader, replica } => {
-            find_role_by_path(peer, session, check, (leader, replica), found).await?
-        }
+        RoleSource::Paths {
+            leader,
+            replica: None,
+        } => find_first_role(peer, session, check, &[(leader, Role::Leader)], found).await?,
+        RoleSource::Paths {
+            leader,
+            replica: Some(replica),
+        } => find_role_by_path(peer, session, check, (leader, replica), found).await?,
         RoleSource::Answer {
             page: Some(page),
             leader,
             replica,
-        } => find_role_by_answer(peer, session, check, page, (leader, replica), found).await?,
+        } => {
+            find_role_by_answer(
+                peer,
+                session,
+                check,
+                page,
+                (leader, replica.as_ref()),
+                found,
+            )
+            .await?
+        }
         RoleSource::Answer { page: None, .. } => return Ok(result),
     };
+    // A Raft node that does not lead is healthy, but nothing shows that its data is fit for reads.
+    found.is_last_resort |= check.evidence == Evidence::Raft
+        && matches!(found.http_status, Some(200 | 503))
+        && found.role.as_ref().is_some_and(|report| report.may_follow);
     let (outcome, detail) = found.conclude((outcome, detail));
     if let Some(report) = found
         .role
@@ -190,7 +209,8 @@ async fn find_first_role(
             condition: required_condition,
         } = page;
         let request = Request {
-            is_last: page_role == Role::Replica && check.replica_tests.is_empty(),
+            is_last: (page_role == Role::Replica || !check.finds_replicas())
+                && check.replica_tests.is_empty(),
             ..Request::get(path)
         };
         let answer = session.send(request).await?;
@@ -203,13 +223,11 @@ async fn find_first_role(
         let has_role = answer.status == StatusCode::OK && unmet_condition.is_none();
         let reported_role = if has_role { page_role } else { Role::Unknown };
         found.read(peer, &answer_content);
-        found.role = Some(role_report::parse(
-            peer,
-            check,
-            reported_role,
-            &answer.headers,
-            &answer_content,
-        ));
+        let lacks_path = page_role == Role::Replica && answer.status == StatusCode::NOT_FOUND;
+        found.role = Some(RoleReport {
+            may_follow: lacks_path || !has_role && !check.finds_replicas(),
+            ..role_report::parse(peer, check, reported_role, &answer.headers, &answer_content)
+        });
         let status_text = describe_status(peer, path, &answer);
         if has_role {
             return Ok((Outcome::Answered, status_text));
@@ -233,7 +251,7 @@ async fn find_role_by_answer(
     session: &mut impl Client,
     check: &RoleCheck,
     page: &RoleRequest,
-    conditions: (&Condition, &Condition),
+    conditions: (&Condition, Option<&Condition>),
     found: &mut Findings,
 ) -> Result<CheckResult, RequestError> {
     let answer = session.send(Request::configured(page)).await?;

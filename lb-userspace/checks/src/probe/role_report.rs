@@ -40,6 +40,7 @@ pub fn parse(
         role,
         term,
         has_both_roles: false,
+        may_follow: false,
         is_disconnected: (check.disconnected.as_ref())
             .is_some_and(|condition| condition.matches(answer)),
         unreadable_term: term_text
@@ -63,10 +64,13 @@ pub fn parse(
 /// Returns the role that an answer reports.
 pub fn find_role(
     check: &RoleCheck,
-    (leader, replica): (&Condition, &Condition),
+    (leader, replica): (&Condition, Option<&Condition>),
     answer: &ParsedResponse<'_>,
 ) -> Role {
-    match (leader.matches(answer), replica.matches(answer)) {
+    match (
+        leader.matches(answer),
+        replica.is_some_and(|it| it.matches(answer)),
+    ) {
         (true, false) => Role::Leader,
         // The engine decides, because it knows the other servers.
         (true, true) if check.evidence == Evidence::Claim => Role::Leader,
@@ -92,9 +96,10 @@ pub fn describe_mismatch(
 /// why.
 pub fn describe_missing_role(
     peer: &Peer,
-    (leader, replica): (&Condition, &Condition),
+    (leader, replica): (&Condition, Option<&Condition>),
     answer: &ParsedResponse<'_>,
 ) -> String {
+    let replica = replica.unwrap_or(leader);
     if let Some(text) = leader
         .excluding_text(answer)
         .or(replica.excluding_text(answer))
@@ -146,7 +151,7 @@ fn node_name(value: &Value) -> Option<String> {
 pub fn evaluate(
     peer: &Peer,
     check: &RoleCheck,
-    conditions: (&Condition, &Condition),
+    conditions: (&Condition, Option<&Condition>),
     name: &str,
     headers: &HeaderMap,
     answer: &ParsedResponse<'_>,
@@ -161,7 +166,8 @@ pub fn evaluate(
         }
     };
     let report = RoleReport {
-        has_both_roles: role == Role::Leader && conditions.1.matches(answer),
+        has_both_roles: role == Role::Leader && conditions.1.is_some_and(|it| it.matches(answer)),
+        may_follow: role == Role::Unknown && conditions.1.is_none(),
         ..parse(peer, check, role, headers, answer)
     };
     (report, role_result)

@@ -162,7 +162,7 @@ impl Watch {
             },
             RoleSource::Answer {
                 leader, replica, ..
-            } => role_report::find_role(&self.check, (leader, replica), &answer),
+            } => role_report::find_role(&self.check, (leader, replica.as_ref()), &answer),
         };
         // The response's headers are as old as the connection, so they are not used.
         let no_headers = HeaderMap::new();

@@ -58,7 +58,7 @@ pub struct Discover {
     /// Time between two requests. Default 1 s.
     #[serde(serialize_with = "print::duration")]
     pub interval: Duration,
-    /// JSON pointers to the arrays of members. The first one must exist. Default `/members`.
+    /// JSON pointers to the arrays or maps of members. The first one must exist. Default `/members`.
     pub list: Vec<String>,
     /// Which members the list has.
     pub members: ListedMembers,
@@ -215,7 +215,11 @@ impl Discover {
         if let Some(regex) = &self.regex {
             return Ok(find_endpoints(regex, &answer.to_string(), port));
         }
-        let list_at = |pointer: &String| answer.pointer(pointer).and_then(Json::as_array);
+        let list_at = |pointer: &String| match answer.pointer(pointer)? {
+            Json::Array(members) => Some(Vec::from_iter(members)),
+            Json::Object(members_by_id) => Some(members_by_id.values().collect()),
+            _ => None,
+        };
         if let Some(first) = self.list.first().filter(|first| list_at(first).is_none()) {
             return Err(format!("the response has no array at {first}"));
         }

@@ -216,6 +216,17 @@ pub(super) fn role_page<S: Serializer>(page: &RolePage, out: S) -> Result<S::Ok,
     }
 }
 
+/// Like [`role_page`], for a key that may be missing.
+pub(super) fn optional_role_page<S: Serializer>(
+    page: &Option<RolePage>,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    match page {
+        Some(page) => role_page(page, out),
+        None => out.serialize_none(),
+    }
+}
+
 /// Returns the bytes as text, if all characters are printable.
 fn printable_text(bytes: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;

@@ -15,6 +15,9 @@ words! {
         /// An election. So the terms of replicas can prove that a leader is deposed.
         #[default]
         Election = "election",
+        /// An election, without which no server ever starts to lead. So the later claim is the newer
+        /// one, even without terms.
+        Raft = "raft",
         /// A lock. Only a term in which a server has led proves that.
         Lock = "lock",
         /// Only the server's own settings. So a replica and a former leader can make the claim, too.
@@ -55,12 +58,20 @@ pub struct RoleCheck {
 }
 
 impl RoleCheck {
+    /// Returns true if the key `replica` is set.
+    pub const fn finds_replicas(&self) -> bool {
+        match &self.source {
+            RoleSource::Paths { replica, .. } => replica.is_some(),
+            RoleSource::Answer { replica, .. } => replica.is_some(),
+        }
+    }
+
     /// Returns a role check with a path for each role. The leader's path is tried first.
     pub fn from_paths(leader: &str, replica: &str) -> Self {
         Self {
             source: RoleSource::Paths {
                 leader: RolePage::new(leader),
-                replica: RolePage::new(replica),
+                replica: Some(RolePage::new(replica)),
             },
             evidence: Evidence::default(),
             disconnected: None,
@@ -107,8 +118,8 @@ pub enum RoleSource {
         #[serde(serialize_with = "print::role_page")]
         leader: RolePage,
         /// Returns 200 if the server can serve reads, for example `/replica`.
-        #[serde(serialize_with = "print::role_page")]
-        replica: RolePage,
+        #[serde(serialize_with = "print::optional_role_page")]
+        replica: Option<RolePage>,
     },
     /// A single response shows the role: the response to an HTTP request, or to the check.
     Answer {
@@ -118,7 +129,7 @@ pub enum RoleSource {
         /// The condition for the leader. It is evaluated first.
         leader: Condition,
         /// The condition for a replica.
-        replica: Condition,
+        replica: Option<Condition>,
     },
 }
 

@@ -75,7 +75,7 @@ impl Secrets {
         paths.extend(pool.role.iter().flat_map(|role| &role.watch));
         match pool.role.as_ref().map(|role| &role.source) {
             Some(RoleSource::Paths { leader, replica }) => {
-                paths.extend([&leader.path, &replica.path])
+                paths.extend([leader].into_iter().chain(replica).map(|page| &page.path))
             }
             Some(RoleSource::Answer {
                 page: Some(page), ..

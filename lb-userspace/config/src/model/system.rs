@@ -63,6 +63,11 @@ pub struct InitHints {
     /// For a system without a member list: a single host has this many nodes. Their ports and check
     /// ports are numbered from the defaults.
     pub nodes_on_one_host: Option<u16>,
+    /// For a system that is only known by its paths: a special case of it, whose check ports are also
+    /// tried.
+    pub generalizes: Option<String>,
+    /// Values of `discover` for a list that the servers may have. The first one that works is used.
+    pub optional_lists: Vec<Table>,
     /// True if replicas forward writes to the leader.
     pub forwards_writes: bool,
     /// True if the checks always log in.
@@ -157,6 +162,9 @@ impl System {
     /// Returns the check port of a node, if the system numbers its ports and `port` is one of them.
     pub fn numbered_check_port(&self, port: u16) -> Option<u16> {
         const NODES_MAX: u16 = 9;
+        if let Some(special) = &self.init.generalizes {
+            return Self::find(special)?.numbered_check_port(port);
+        }
         self.init.nodes_on_one_host?;
         let offset = port
             .checked_sub(self.port()?)

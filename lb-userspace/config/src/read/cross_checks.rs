@@ -370,6 +370,17 @@ fn check_route(route: Option<&Spanned<Route>>, pool: &ParsedPool, problems: &Pro
     let Some(route) = route else { return };
     match route.get_ref() {
         Route::Any => {}
+        Route::Replicas
+            if pool
+                .pool
+                .role
+                .as_ref()
+                .is_some_and(|role| !role.finds_replicas()) =>
+        {
+            let reason = "route: \"replicas\" would never have a server; add replica to the pool's \
+                          role, or write route = \"replicas-first\"";
+            problems.report(&route.span(), reason);
+        }
         _ if pool.role_key == RoleTable::Given => {}
         route_word => {
             let name = &pool.pool.name;

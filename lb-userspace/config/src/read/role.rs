@@ -8,8 +8,7 @@ use toml::de::DeValue;
 use super::condition::{read_condition, read_extractor};
 use crate::base::name::check_name;
 use crate::model::{
-    Check, CheckKind, Condition, Protocol, ReplicaTest, RoleCheck, RolePage, RoleRequest,
-    RoleSource, Sentinel,
+    Check, CheckKind, Protocol, ReplicaTest, RoleCheck, RolePage, RoleRequest, RoleSource, Sentinel,
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
@@ -20,8 +19,12 @@ const LAG_RANGE: RangeInclusive<u64> = 0..=1 << 53;
 const ONLY_FOR_REDIS: &str = "only for Redis; set type = \"redis\" in check";
 
 pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
-    let leader = read_role_test(&mut fields, "leader", "leader = \"/primary\"");
-    let replica = read_role_test(&mut fields, "replica", "replica = \"/replica\"");
+    let leader = fields.required_value("leader", "leader = \"/primary\"");
+    let leader = leader.and_then(|_| read_test(&mut fields, "leader"));
+    let replica = match fields.value("replica") {
+        Some(_) => read_test(&mut fields, "replica").map(Some),
+        None => Some(None),
+    };
     let path = fields.read("path", value::path);
     let post = fields.read("post", value::json_text);
     let evidence = fields.read("evidence", value::word);
@@ -57,15 +60,6 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
     })
 }
 
-fn read_role_test(
-    fields: &mut Fields<'_>,
-    key: &'static str,
-    fix: &str,
-) -> Option<Spanned<ReplicaTest>> {
-    fields.required_value(key, fix)?;
-    read_test(fields, key)
-}
-
 /// Reads a path, a condition, or a path with a condition.
 pub(super) fn read_test(
     fields: &mut Fields<'_>,
@@ -96,24 +90,26 @@ pub(super) fn read_test(
 fn answer_source(
     fields: &mut Fields<'_>,
     check: &Check,
-    (leader, replica): (Spanned<ReplicaTest>, Spanned<ReplicaTest>),
+    (leader, replica): (Spanned<ReplicaTest>, Option<Spanned<ReplicaTest>>),
 ) -> Option<RoleSource> {
     let reason = "only allowed with an http check; set type = \"http\" in check";
     fields.report_unsupported_keys(&["path", "post", "watch"], reason);
-    let mut conditions = Vec::new();
-    for (key, test) in [("leader", leader), ("replica", replica)] {
+    let condition = |key, test: Spanned<ReplicaTest>| {
         let span = test.span();
         match test.into_inner() {
-            ReplicaTest::Condition(condition) => conditions.push(condition),
+            ReplicaTest::Condition(condition) => Some(condition),
             ReplicaTest::Page(_) => {
                 let reason = format!(
                     "{key}: a path needs an http check; set type = \"http\" in check, or write \
                      {key} = {{ body = \"…\" }}"
                 );
                 fields.report(&span, reason);
+                None
             }
         }
-    }
+    };
+    let leader = condition("leader", leader);
+    let replica = replica.map_or(Some(None), |test| condition("replica", test).map(Some));
     if check
         .kind
         .protocol()
@@ -121,7 +117,7 @@ fn answer_source(
     {
         fields.report_unsupported_keys(&["sentinel"], ONLY_FOR_REDIS);
     }
-    let [leader, replica] = <[Condition; 2]>::try_from(conditions).ok()?;
+    let (leader, replica) = leader.zip(replica)?;
     if matches!(check.kind, CheckKind::Tcp { expect: None, .. }) {
         let reason = "role: without expect, the tcp check does not wait for a response; in check, \
                       set send to the request and expect to the end of the response";
@@ -136,30 +132,35 @@ fn answer_source(
 
 fn http_source(
     fields: &mut Fields<'_>,
-    (leader, replica): (Spanned<ReplicaTest>, Spanned<ReplicaTest>),
+    (leader, replica): (Spanned<ReplicaTest>, Option<Spanned<ReplicaTest>>),
     page: Option<String>,
     post: Option<String>,
 ) -> Option<RoleSource> {
     fields.report_unsupported_keys(&["sentinel"], ONLY_FOR_REDIS);
-    let replica_span = replica.span();
-    match (leader.into_inner(), replica.into_inner()) {
-        (ReplicaTest::Page(leader), ReplicaTest::Page(replica)) => {
+    let replica_span = replica.as_ref().map_or(leader.span(), Spanned::span);
+    let (replica_page, replica_condition) = match replica.map(Spanned::into_inner) {
+        Some(ReplicaTest::Page(page)) => (Some(page), None),
+        Some(ReplicaTest::Condition(condition)) => (None, Some(condition)),
+        None => (None, None),
+    };
+    match (leader.into_inner(), replica_page, replica_condition) {
+        (ReplicaTest::Page(leader), replica, None) => {
             let reason = "not used if leader and replica are paths; remove this key, or make them \
                           conditions: leader = { body = \"…\" }";
             fields.report_unsupported_keys(&["path", "post"], reason);
-            if leader == replica {
+            if Some(&leader) == replica.as_ref() {
                 let reason = "replica: the same as leader; write another path or condition";
                 fields.report(&replica_span, reason);
             }
             Some(RoleSource::Paths { leader, replica })
         }
-        (ReplicaTest::Condition(leader), ReplicaTest::Condition(replica)) => {
+        (ReplicaTest::Condition(leader), None, replica) => {
             if fields.value("path").is_none() {
                 let reason = "role: leader and replica are conditions, but no path is requested; \
                               add path = \"/status\"";
                 fields.report(fields.span(), reason);
             }
-            if leader == replica {
+            if Some(&leader) == replica.as_ref() {
                 let reason = "replica: the same as leader; write another condition";
                 fields.report(&replica_span, reason);
             }
@@ -169,8 +170,7 @@ fn http_source(
                 replica,
             })
         }
-        (ReplicaTest::Page(_), ReplicaTest::Condition(_))
-        | (ReplicaTest::Condition(_), ReplicaTest::Page(_)) => {
+        _ => {
             let reason = "replica: not the same kind as leader; write a path for both, or a \
                           condition for both";
             fields.report(&replica_span, reason);

@@ -276,6 +276,7 @@ impl Agent {
             has_roles: pool.has_roles(),
             checks: pool.checks.clone(),
             problem: pool.problem(),
+            note: pool.note(),
             members: self.member_list_status(pool, now),
             pods_problem: None,
             knowledge: pool.knowledge(self.unix_ms(now)),

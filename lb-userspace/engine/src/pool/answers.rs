@@ -154,25 +154,25 @@ impl Pool {
     ) {
         let has_writes = self.is_leader(index);
         let member = &mut self.members[index];
+        let old_id = member
+            .answer
+            .as_ref()
+            .and_then(|old| old.identity.server.as_ref());
+        member.has_restarted |= old_id
+            .zip(identity.server.as_ref())
+            .is_some_and(|(old, new)| old != new);
+        let is_reinstated =
+            report.role == Role::Leader && report.term.is_none() && self.would_claim_anew(index);
+        let member = &mut self.members[index];
         let old = member.answer.take();
         member.lag = report.lag.or(member.lag);
         if let Some(old) = &old {
-            let ids = old.identity.server.as_ref().zip(identity.server.as_ref());
-            member.has_restarted |= ids.is_some_and(|(old, new)| old != new);
             // No other server can have won the leader's own newer term, so one failed check must not
             // stop its writes.
             if has_writes && confirmed.is_none() && report.role == Role::Leader {
                 report.term = old.report.term;
             }
         }
-        // Without terms, a running server that gives up its claim and makes it again has been promoted.
-        let had_no_role = old
-            .as_ref()
-            .is_some_and(|old| old.age == Age::Latest && old.report.role == Role::Unknown);
-        let is_reinstated = had_no_role
-            && report.role == Role::Leader
-            && report.term.is_none()
-            && !member.has_restarted;
         if let Some(word) = self
             .record
             .servers
@@ -184,6 +184,7 @@ impl Pool {
         let confirmed = confirmed.or(old
             .as_ref()
             .map(|old| old.confirmed_after(&report, has_writes)));
+        let ascent = old.as_ref().map(|old| old.ascent).unwrap_or_default();
         let since = old
             .filter(|old| old.repeats(&report, &identity))
             .map(|old| old.since);
@@ -191,6 +192,7 @@ impl Pool {
             self.leadership.changed_at = now;
         }
         member.answer = Some(Answer {
+            ascent: ascent.after(&report, asked, now),
             report,
             identity,
             confirmed: confirmed.unwrap_or_default(),
@@ -198,6 +200,20 @@ impl Pool {
             asked,
             since: since.unwrap_or(now),
         });
+    }
+
+    /// Returns true if a claim without a term would show that the server has been promoted again.
+    fn would_claim_anew(&self, index: usize) -> bool {
+        let member = &self.members[index];
+        let denial = member
+            .present_role()
+            .filter(|last| last.role == Role::Unknown);
+        match self.is_raft() {
+            // No Raft node starts as the leader, and its election can fall between two checks.
+            true => denial.is_some() || member.has_restarted && !self.is_working(),
+            // A stale primary has no role either while it starts.
+            false => denial.is_some_and(|last| !last.may_follow) && !member.has_restarted,
+        }
     }
 
     /// Returns the servers that may be the leader named in `role`, or none if the previous report

@@ -60,6 +60,7 @@ impl Pool {
         member.company.record_check(&report);
         if let Some((answer, role)) = member.answer.as_mut().zip(role) {
             member.lag = role.lag.or(member.lag);
+            answer.ascent = answer.ascent.after(&role, report.began, now);
             (answer.report, answer.asked) = (role, report.began);
         }
         if !report.outcome.passed() {

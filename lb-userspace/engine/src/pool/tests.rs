@@ -173,7 +173,7 @@ fn check_step(
         "a server that this host cannot check keeps its state and its role",
     )?;
     let contradicts = match response {
-        Replica(_) | ReplicaOf(..) | NoRole(_) => true,
+        Replica(_) | ReplicaOf(..) | NoRole(_) | Response::NotLeader => true,
         Refused | LeaderWithServicePortRefused(_) => source != Source::WatchMessage,
         Leader(_) | LeaderWithServicePortTimeout(_) | CheckPortRefused | Timeout | NotChecked => {
             false

@@ -184,6 +184,8 @@ pub enum Response {
     ReplicaOf(u8, u64),
     /// 503 at both.
     NoRole(Option<u64>),
+    /// 503 at `/primary`, which is its only path.
+    NotLeader,
     /// No answer before the timeout.
     Timeout,
     /// Connection refused.
@@ -221,6 +223,13 @@ fn outcome_and_role(response: Response) -> (Outcome, Option<RoleReport>) {
             )
         }
         Response::NoRole(term) => (Outcome::UnexpectedStatus, claim(Role::Unknown, term)),
+        Response::NotLeader => (
+            Outcome::UnexpectedStatus,
+            Some(RoleReport {
+                may_follow: true,
+                ..RoleReport::default()
+            }),
+        ),
         Response::Timeout => (Outcome::AnswerTimeout, None),
         Response::NotChecked => (Outcome::NotChecked, None),
         Response::Refused | Response::CheckPortRefused => (Outcome::Refused, None),

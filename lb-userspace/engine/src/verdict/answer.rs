@@ -19,6 +19,38 @@ pub(crate) struct Answer {
     pub(crate) asked: Instant,
     /// When the first answer with this content arrived.
     pub(crate) since: Instant,
+    pub(crate) ascent: Ascent,
+}
+
+/// The times between which a server has gone from following to leading.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Ascent {
+    /// When it was last asked, and followed.
+    followed: Option<Instant>,
+    /// When its first claim after that arrived.
+    claimed: Option<Instant>,
+}
+
+impl Ascent {
+    /// Returns the times after a report that was requested at `asked`, and has arrived `now`.
+    pub(crate) fn after(self, report: &RoleReport, asked: Instant, now: Instant) -> Self {
+        match (report.role, report.may_follow) {
+            (Role::Leader, _) => Self {
+                claimed: self.claimed.or(Some(now)),
+                ..self
+            },
+            (Role::Replica, _) | (_, true) => Self {
+                followed: Some(asked),
+                claimed: None,
+            },
+            (Role::Unknown, false) => self,
+        }
+    }
+
+    /// Returns true if this server still followed when the other one already claimed to lead.
+    pub(crate) fn is_later_than(self, other: Self) -> bool {
+        other.claimed.is_some() && self.followed > other.claimed
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +85,7 @@ impl Answer {
             age: Age::Assumed,
             asked: now,
             since: now,
+            ascent: Ascent::default(),
         }
     }
 
@@ -64,6 +97,7 @@ impl Answer {
                 report.role,
                 report.term,
                 report.has_both_roles,
+                report.may_follow,
                 report.is_disconnected,
                 ids,
             )

@@ -65,6 +65,8 @@ pub(crate) struct Case<'a> {
     pub(crate) now: Instant,
     /// `None` without roles.
     pub(crate) evidence: Option<Evidence>,
+    /// See [`Evidence::Raft`].
+    pub(crate) is_raft: bool,
     /// The members of the pool, and then the leaders of peers that it lacks.
     pub(crate) servers: Vec<Voice<'a>>,
     pub(crate) record: &'a Record,
@@ -363,6 +365,12 @@ impl<'a> Facts<'a> {
                 && are_related(self.cluster(replica), self.cluster(leader))
             || report.leader.is_some() && has_no_identity(replica) && has_no_identity(leader);
         replica != leader && is_replica && has_its_term && names_it && is_together
+    }
+
+    /// Returns the answer "I do not lead", if a server has no better way to show that it follows.
+    pub(super) fn bare_denial(&self, index: usize) -> Option<&Answer> {
+        self.present(index)
+            .filter(|answer| answer.report.may_follow && self.record.term.is_none())
     }
 
     pub(super) fn is_followed(&self, leader: usize) -> bool {

@@ -175,8 +175,7 @@ impl Facts<'_> {
                 }
                 None => self.is_with(voter, leader) && self.has_all_voters(voter),
             };
-            is_in_place
-                && self.servers[voter].has_passed
+            (is_in_place && self.servers[voter].has_passed || self.bare_denial(voter).is_some())
                 && self
                     .present(voter)
                     .is_some_and(|answer| Some(answer.asked) >= settled)

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::case::{Case, Facts, Origin};
-use super::{Link, Merit, Note, Reason, Ruling, Usability, Verdict, Wait, Witness};
+use super::{Link, Merit, Note, Reason, Ruling, SETTLE_TIME, Usability, Verdict, Wait, Witness};
 use crate::event::Role;
 use crate::record::{Defeat, are_related};
 
@@ -327,7 +327,12 @@ impl Decision<'_> {
         let claims = self.reasons[index].is_some() && facts.present(index).is_some();
         let is_outvoted = claims && facts.voted == Some(leader);
         let was_member = facts.is_member(index);
+        // A stale primary denies that it leads, too, but only while it starts.
+        let has_long_denied = facts.bare_denial(index).is_some_and(|denial| {
+            denial.asked >= denial.since.max(facts.selected_at) + SETTLE_TIME
+        });
         let is_stranger = match reason {
+            Reason::NoClaim if has_long_denied => return Some(Note::Belongs),
             Reason::Follows(Link::Current) | Reason::Belongs => return Some(Note::Belongs),
             Reason::Follows(Link::OtherHistory) if voice.origin == Origin::Found => {
                 return Some(Note::HasLeft);

@@ -1,4 +1,4 @@
-//! Present answers that show a newer leader: a higher term, or a later vote of the Sentinels.
+//! Present answers that show a newer leader: a higher term, a later election, or a later vote of the Sentinels.
 
 use std::time::Instant;
 
@@ -34,6 +34,26 @@ impl Facts<'_> {
         }
         self.newer_leader(index, claimants)
             .or_else(|| self.newer_followers(index))
+            .or_else(|| self.later_election(index, claimants))
+    }
+
+    /// A Raft node that has gone from following to leading can only have been elected. Without terms,
+    /// that deposes each older claim.
+    fn later_election(&self, index: usize, claimants: &[usize]) -> Option<Contradiction> {
+        let own = self.servers[index]
+            .answer
+            .filter(|_| self.is_raft && self.term(index).is_none())?;
+        claimants.iter().find_map(|&other| {
+            let answer = self.present(other)?;
+            let wins = answer.ascent.is_later_than(own.ascent)
+                && self.speaks_about(other, index)
+                && self.is_eligible(other, claimants);
+            wins.then(|| Contradiction {
+                winner: self.claim(other),
+                witness: Witness::Server(other),
+                as_of: Some(answer.asked),
+            })
+        })
     }
 
     /// Returns true if the answers of `other` are about the cluster of this server.

@@ -157,7 +157,7 @@ fn redis_roles() -> RoleCheck {
         source: RoleSource::Answer {
             page: None,
             leader: contains(text("role:master")),
-            replica: contains(regex("role:slave[^$]*master_link_status:up")),
+            replica: Some(contains(regex("role:slave[^$]*master_link_status:up"))),
         },
         lag: Some(Extractor::Regex(
             Regex::new("master_last_io_seconds_ago:(\\d+)").unwrap(),
@@ -292,10 +292,10 @@ async fn a_post_request_finds_the_role_and_the_term() {
                 post: Some("{}".into()),
             }),
             leader: leader(Expected::SameAs(member())),
-            replica: Condition::Unless {
+            replica: Some(Condition::Unless {
                 condition: Box::new(leader(Expected::DiffersFrom(member()))),
                 unless: Box::new(Condition::Json(equals("/isLearner", "true"))),
-            },
+            }),
         },
         term: Some(Extractor::Pointer("/raftTerm".into())),
         node: Some(Extractor::Pointer(member())),
@@ -374,7 +374,7 @@ async fn a_role_page_can_require_a_condition() {
                 path: "/primary".into(),
                 condition: Some(is_primary),
             },
-            replica: RolePage::new("/replica"),
+            replica: Some(RolePage::new("/replica")),
         },
         term: Some(Extractor::Pointer("/timeline".into())),
         ..RoleCheck::from_paths("/", "/")
@@ -421,7 +421,7 @@ async fn an_answer_for_both_roles_has_no_role() {
                 post: None,
             }),
             leader: contains("leader"),
-            replica: contains("replica"),
+            replica: Some(contains("replica")),
         },
         ..RoleCheck::from_paths("/", "/")
     };

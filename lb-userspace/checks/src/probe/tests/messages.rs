@@ -67,7 +67,7 @@ async fn an_answer_without_a_role_is_described_by_the_checked_values() {
                     post: None,
                 }),
                 leader: leader.clone(),
-                replica: replica.clone(),
+                replica: Some(replica.clone()),
             },
             ..RoleCheck::from_paths("/", "/")
         };

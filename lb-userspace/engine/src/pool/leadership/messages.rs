@@ -7,10 +7,23 @@ use lb_config::{Evidence, Origin, Sentinel};
 use crate::event::Role;
 use crate::pool::Pool;
 use crate::pool::member::Member;
-use crate::record::Defeat;
+use crate::record::{Claim, Defeat};
 use crate::verdict::{Link, Merit, Reason, Wait, Witness};
 
+/// How servers that are checked by HTTP report a term.
+const TERM_ADVICE: &str =
+    "let the servers send their term in the header X-Raft-Term, or set role.term";
+
 impl Pool {
+    /// Returns what a term would add, if the Raft leader has none.
+    pub(crate) fn note(&self) -> Option<String> {
+        let (leader, term) = self.leader()?;
+        (self.is_raft() && term.is_none() && leader.has_passed()).then(|| format!(
+            "the servers report no term, so writes stop if two claim to lead and lb has missed the \
+             election; to prevent that, {TERM_ADVICE}"
+        ))
+    }
+
     /// Returns why there is no leader, or another problem of the pool.
     pub fn problem(&self) -> Option<String> {
         let state = &self.leadership;
@@ -114,6 +127,13 @@ impl Pool {
                     "belongs to the cluster {cluster}, another site of the same database, so it is the last choice for reads"
                 ),
                 "for reads from both sites, set identity.cluster_name = false".to_owned(),
+            ),
+            Reason::Outvoted(newer, _) if newer.term.is_none() => (
+                format!(
+                    "{claims}, but {} was elected later",
+                    self.name_at(newer.address)
+                ),
+                "check its connections to the other servers".to_owned(),
             ),
             Reason::Outvoted(newer, witness) => {
                 let witness = match *witness {
@@ -309,10 +329,15 @@ impl Pool {
                 let term = report.term.map(|term| format!(" in term {term}"));
                 format!("{}{}", report.role.claim_text(), term.unwrap_or_default())
             }
-            (Reason::Outvoted(newer, _), _) => format!(
-                "the cluster has already reached term {}",
-                newer.term.unwrap_or_default()
-            ),
+            (
+                Reason::Outvoted(
+                    Claim {
+                        term: Some(term), ..
+                    },
+                    _,
+                ),
+                _,
+            ) => format!("the cluster has already reached term {term}"),
             (Reason::Conflict, _) => "another server also claims to lead".to_owned(),
             _ => format!("it {}", self.reason_and_fix(index).0),
         }
@@ -357,13 +382,21 @@ impl Pool {
                 };
                 is_problem.then(|| format!("{} {}", member.server.name, self.describe(index)))
             });
-        let problems = self
-            .conflict()
-            .into_iter()
-            .chain(claims)
-            .chain(leader.and_then(unreadable_term));
+        let problems = self.conflict().into_iter().chain(claims).chain(
+            leader.and_then(|leader| unreadable_term(leader).or_else(|| self.missing_term(leader))),
+        );
         let problems = Vec::from_iter(problems.chain(self.sentinel_problem()));
         (!problems.is_empty()).then(|| problems.join("; "))
+    }
+
+    /// Returns a message if `role.term` has found nothing in the answers of the leader.
+    fn missing_term(&self, leader: &Member) -> Option<String> {
+        self.settings.role.as_ref()?.term.as_ref()?;
+        (leader.has_passed() && leader.verdict.term.is_none()).then(|| format!(
+            "the answer of {} has nothing at role.term, so lb cannot tell an old leader from a new \
+             one: correct that key, which `lb check --print` shows",
+            leader.server.name
+        ))
     }
 
     fn conflict(&self) -> Option<String> {
@@ -377,12 +410,16 @@ impl Pool {
             .filter(|_| self.has_one_cluster())?
             .verdict
             .term;
+        let lacks_terms = term.is_none();
         let term = match term {
             _ if rivals.any(|rival| rival.verdict.term != term) => "in different terms".to_owned(),
             Some(term) => format!("in term {term}"),
             None => "without a term".to_owned(),
         };
         let fix = match self.evidence() {
+            Some(Evidence::Election) if lacks_terms => {
+                format!("; so that the newer one wins, {TERM_ADVICE}")
+            }
             Some(Evidence::Election) => String::new(),
             _ => format!(", or you select one: lb accept {}/SERVER", self.name),
         };

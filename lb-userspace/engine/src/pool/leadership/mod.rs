@@ -101,8 +101,19 @@ impl Pool {
         self.has_roles() || self.settings.identity.is_some()
     }
 
+    /// Returns [`Evidence::Election`] for Raft, too, to which all rules for elections apply.
     pub(crate) fn evidence(&self) -> Option<Evidence> {
-        self.settings.role.as_ref().map(|role| role.evidence)
+        match self.settings.role.as_ref()?.evidence {
+            Evidence::Raft => Some(Evidence::Election),
+            other => Some(other),
+        }
+    }
+
+    pub(crate) fn is_raft(&self) -> bool {
+        self.settings
+            .role
+            .as_ref()
+            .is_some_and(|role| role.evidence == Evidence::Raft)
     }
 
     pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
@@ -310,6 +321,7 @@ impl Pool {
         Case {
             now,
             evidence: self.evidence(),
+            is_raft: self.is_raft(),
             servers,
             record: &self.record,
             sentinels: self.sentinel().map(|_| &state.sentinels),

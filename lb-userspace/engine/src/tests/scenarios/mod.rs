@@ -25,6 +25,7 @@ mod sources;
 mod suspicion;
 mod terms;
 mod watch;
+mod without_terms;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

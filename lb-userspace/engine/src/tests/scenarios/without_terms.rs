@@ -1,0 +1,121 @@
+//! Servers that only answer with status codes.
+
+use Response::NotLeader;
+use lb_config::{Evidence, Extractor, RoleCheck};
+
+use super::*;
+
+const LEADS: Response = Leader(None);
+const FOLLOWS: Response = Replica(None);
+
+fn start(change: impl Fn(&mut RoleCheck)) -> TestAgent {
+    let mut config = write_and_read();
+    config
+        .pools
+        .values_mut()
+        .flat_map(|pool| &mut pool.role)
+        .for_each(change);
+    TestAgent::new(config)
+}
+
+/// Lets the servers give each row of answers for some seconds, and compares the writer afterwards.
+#[track_caller]
+fn expect(test: &mut TestAgent, rows: &[([Response; 3], u64, Option<u8>)]) {
+    for (row, &(responses, seconds, writer)) in rows.iter().enumerate() {
+        let end = test.now + Duration::from_secs(seconds);
+        while test.now < end {
+            test.wait(INTERVAL);
+            for (number, response) in (1..).zip(responses) {
+                test.check(number, response);
+            }
+        }
+        assert_eq!(test.writer(), writer, "row {row}: {:?}", test.problem());
+    }
+}
+
+#[test]
+fn only_a_lasting_denial_beside_the_leader_ends_a_defeat() {
+    for loss in [Refused, Timeout] {
+        for (denial, seconds, writer) in [(NotLeader, 8, Some(1)), (NotLeader, 3, None)] {
+            expect(
+                &mut start(|_| {}),
+                &[
+                    ([LEADS, NotLeader, NotLeader], 2, Some(1)),
+                    ([loss, LEADS, NotLeader], 2, Some(2)),
+                    ([denial, LEADS, NotLeader], seconds, Some(2)),
+                    ([LEADS, Refused, NotLeader], 20, writer),
+                ],
+            );
+        }
+    }
+}
+
+#[test]
+fn a_former_leader_that_starts_alone_needs_the_denials_of_all_others() {
+    expect(
+        &mut start(|_| {}),
+        &[
+            ([LEADS, NotLeader, NotLeader], 2, Some(1)),
+            ([Refused, LEADS, NotLeader], 2, Some(2)),
+            ([NotLeader, Refused, NotLeader], 20, None),
+            ([LEADS, Refused, NotLeader], 20, None),
+            ([LEADS, NotLeader, NotLeader], 5, None),
+            ([LEADS, NotLeader, NotLeader], 5, Some(1)),
+        ],
+    );
+}
+
+#[test]
+fn only_with_raft_a_later_claim_wins() {
+    for (evidence, writers) in [
+        (Evidence::Raft, [Some(2), Some(3)]),
+        (Evidence::Election, [None; 2]),
+    ] {
+        for follows in [FOLLOWS, NotLeader] {
+            expect(
+                &mut start(|role| role.evidence = evidence),
+                &[
+                    ([LEADS, follows, follows], 2, Some(1)),
+                    ([LEADS, NoRole(None), follows], 1, Some(1)),
+                    ([LEADS, LEADS, follows], 1, writers[0]),
+                    ([LEADS, LEADS, follows], 30, writers[0]),
+                    ([LEADS, LEADS, LEADS], 1, writers[1]),
+                ],
+            );
+        }
+    }
+}
+
+#[test]
+fn a_cut_off_raft_leader_stays_refused_until_it_has_restarted() {
+    expect(
+        &mut start(|role| role.evidence = Evidence::Raft),
+        &[
+            ([LEADS, FOLLOWS, FOLLOWS], 2, Some(1)),
+            ([LEADS, LEADS, FOLLOWS], 1, Some(2)),
+            ([Timeout, LEADS, FOLLOWS], 2, Some(2)),
+            ([LEADS, LEADS, FOLLOWS], 2, Some(2)),
+            ([LEADS, Refused, FOLLOWS], 20, None),
+            ([Refused, Refused, FOLLOWS], 1, None),
+            ([LEADS, Refused, FOLLOWS], 1, Some(1)),
+        ],
+    );
+}
+
+#[test]
+fn a_missed_election_gives_no_writer_and_the_status_asks_for_a_term() {
+    let mut test = start(|role| role.evidence = Evidence::Raft);
+    expect(&mut test, &[([LEADS, LEADS, FOLLOWS], 20, None)]);
+    assert!(test.problem().unwrap().contains("X-Raft-Term"));
+}
+
+#[test]
+fn a_term_that_is_never_found_is_reported() {
+    let mut test = start(|role| role.term = Some(Extractor::Pointer("/epoch".into())));
+    expect(&mut test, &[([LEADS, FOLLOWS, FOLLOWS], 1, Some(1))]);
+    assert!(test.problem().unwrap().contains("nothing at role.term"));
+    for answer in [Leader(Some(5)), LEADS] {
+        expect(&mut test, &[([answer, FOLLOWS, FOLLOWS], 1, Some(1))]);
+        assert_eq!(test.problem(), None);
+    }
+}
