@@ -82,12 +82,13 @@ fn role_check(kind: &RoleQuery, check: &Check) -> (Table, Table) {
             let role = if check.assumes_patroni() {
                 patroni_role(leader, replica.as_deref())
             } else {
-                let replica = replica.as_deref();
-                let replica = replica.unwrap_or(systems::patroni_path(Role::Replica));
-                toml! {
-                    leader = leader
-                    replica = replica
-                }
+                let mut role = toml! { leader = leader };
+                role.extend(
+                    replica
+                        .as_deref()
+                        .map(|path| ("replica".to_owned(), path.into())),
+                );
+                role
             };
             (request_keys(&CheckKind::http_get(None)), role)
         }

@@ -630,3 +630,17 @@ fn a_header_after_the_version_is_sent() {
     let check = "option httpchk\n http-check send meth GET uri /h ver HTTP/1.1\\r\\nX-Check:\\ yes";
     convert(&haproxy(check)).expect_text(&["X-Check"]);
 }
+
+#[test]
+fn only_in_mode_tcp_do_clients_stay_on_a_former_leader() {
+    for (mode, action) in [
+        ("tcp", ConnectionAction::Keep),
+        ("http", ConnectionAction::Reset),
+    ] {
+        let imported = convert(&haproxy(&format!(
+            "mode {mode}\n option httpchk GET /primary"
+        )));
+        assert_eq!(imported.config.services["db"].on_change, action, "{mode}");
+        assert!(!imported.text.contains("/replica"), "{}", imported.text);
+    }
+}

@@ -59,7 +59,11 @@ pub(super) fn set_resets(
                       them finish, use `lb drain`";
         step.warn_minor(reason, notes);
     }
+    // In `mode http`, HAProxy selects a server for each request, so no client stays on a server that
+    // has lost its role. At layer 4, only the end of the connection moves a client.
+    let is_per_request = backend.http_mode.is_some() && service.route != Route::Any;
     service.on_down = match (resets, service.route) {
+        (false, _) if is_per_request => None,
         (false, _) => Some(ConnectionAction::Keep),
         (true, Route::Any) => None,
         // With roles, the default spares the sessions of a server that still runs.
@@ -69,7 +73,7 @@ pub(super) fn set_resets(
     let has_backup = backend.servers.iter().any(|server| server.options.backup);
     let resets_backups = has_backup && backend.servers.iter().any(resets_backups);
     service.on_change = match service.route {
-        Route::Leader => (!resets).then_some(ConnectionAction::Keep),
+        Route::Leader => (!resets && !is_per_request).then_some(ConnectionAction::Keep),
         Route::Replicas => resets.then_some(ConnectionAction::Reset),
         Route::Any => resets_backups.then_some(ConnectionAction::Reset),
         Route::ReplicasFirst | Route::LeaderFirst => None,
