@@ -193,7 +193,9 @@ pub struct Scenario {
 impl Scenario {
     pub fn from_seed(seed: u64) -> Self {
         let rng = &mut Rng::with_seed(seed);
-        let system = choose(rng, System::ALL);
+        // `raft` takes no random number, so the other seeds keep the scenarios that tests rely on.
+        let other = choose(rng, &System::ALL[..System::Raft as usize]);
+        let system = if seed % 8 == 7 { System::Raft } else { other };
         // Each seed has only a few kinds of steps, at its own rates. With all kinds, a given
         // sequence of four steps would almost never occur.
         let mut kinds = vec![Kind::Server(ServerStep::Start); 2];

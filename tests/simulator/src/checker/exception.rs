@@ -67,7 +67,7 @@ impl Losers {
         let leader = match (channel, word.role) {
             (Channel::Sentinel, _) => return self.record_winner(index, word, sent, |_| true),
             (_, Role::Leader) => word.host,
-            (_, Role::Replica) if word.system.is_raft() => word.upstream.unwrap_or(word.host),
+            (_, Role::Replica) if word.system.names_leader() => word.upstream.unwrap_or(word.host),
             _ => return,
         };
         let is_older = |claim: &Word| match word.system {

@@ -47,6 +47,7 @@ pub(super) fn seems_to_follow(word: &Word, leader: &Word) -> bool {
         System::Patroni | System::Postgresql => word.term == leader.term,
         System::Mysql => word.source == Some(leader.host),
         System::Galera => return word.identity == leader.identity && word.component > 1,
+        System::Raft => true,
         _ => word.upstream == Some(leader.host),
     };
     word.role == Role::Replica && word.shown_identity() == leader.shown_identity() && names_leader
@@ -77,7 +78,7 @@ impl Knowledge {
             (Channel::Sentinel, _) => Some(host).filter(|_| {
                 epoch.is_some_and(|epoch| word.term > epoch) && view.file.contains(&host)
             }),
-            (_, Role::Replica) if servers.system.is_raft() => word.upstream,
+            (_, Role::Replica) if servers.system.names_leader() => word.upstream,
             _ => None,
         };
         if let Some(leader) = named_leader.filter(|&leader| leader != writer)

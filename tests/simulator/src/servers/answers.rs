@@ -101,7 +101,7 @@ impl Word {
         let members = members.iter().map(|&host| {
             let (name, ip) = (format!("n{host}"), address(host));
             match self.system {
-                System::RaftNode => json!({ "id": host, "api": format!("{ip}:8081"), "health": format!("{ip}:10001") }),
+                System::RaftNode | System::Raft => json!({ "id": host, "api": format!("{ip}:8081"), "health": format!("{ip}:10001") }),
                 System::Etcd => json!({ "name": name, "clientURLs": [format!("http://{ip}:2379")] }),
                 System::Patroni => json!({
                     "name": name, "host": ip, "port": 5432,
@@ -182,6 +182,7 @@ impl Answers for Word {
         };
         match (self.system, path) {
             (System::RaftNode, "/primary" | "/replica") => (status, self.raft_node()),
+            (System::Raft, "/primary" | "/replica") => (status, Json::Null),
             (System::Patroni, "/primary" | "/replica") => (status, self.patroni()),
             (System::Etcd, "/v3/maintenance/status") => (200, self.etcd()),
             _ => (404, Json::Null),
@@ -235,7 +236,7 @@ impl Answers for Word {
                     "wsrep_cluster_size": self.component.to_string(),
                 })
             }
-            (System::RaftNode | System::Etcd | System::Patroni, _) => Json::Null,
+            (System::RaftNode | System::Raft | System::Etcd | System::Patroni, _) => Json::Null,
         }
     }
 }

@@ -89,6 +89,7 @@ impl Servers {
             .lease()
             .map(|lease| self.nodes[host].last_confirmed + lease);
         match expiry {
+            _ if (self.system, self.nodes[host].role) == (System::Raft, Role::Leader) => {}
             Some(expiry) if self.now < expiry => {}
             Some(_) => self.give_up_role(host),
             None => self.nodes[host].upstream = None,

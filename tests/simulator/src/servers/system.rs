@@ -27,6 +27,8 @@ words! {
         Mysql = "mysql",
         /// All nodes of the primary component accept writes.
         Galera = "galera",
+        /// Raft with nothing but status codes. An isolated leader never steps down.
+        Raft = "raft",
     }
 }
 
@@ -40,17 +42,25 @@ impl System {
     }
 
     pub(crate) const fn is_raft(self) -> bool {
+        matches!(self, Self::RaftNode | Self::Etcd | Self::Raft)
+    }
+
+    /// Returns true if the answer of a follower names the elected leader.
+    pub(crate) const fn names_leader(self) -> bool {
         matches!(self, Self::RaftNode | Self::Etcd)
     }
 
     /// Returns true if an answer shows which cluster a server belongs to.
     pub(crate) const fn has_identity(self) -> bool {
-        !matches!(self, Self::RaftNode | Self::Redis | Self::Mysql)
+        !matches!(
+            self,
+            Self::RaftNode | Self::Redis | Self::Mysql | Self::Raft
+        )
     }
 
     /// Returns true if an answer has a term.
     pub(crate) const fn has_terms(self) -> bool {
-        !matches!(self, Self::Redis | Self::Mysql | Self::Galera)
+        !matches!(self, Self::Redis | Self::Mysql | Self::Galera | Self::Raft)
     }
 
     pub(crate) const fn lists_members(self) -> bool {
@@ -61,7 +71,7 @@ impl System {
     pub(super) const fn failover_time(self) -> Option<Duration> {
         match self {
             Self::RaftNode => Some(milliseconds(500)),
-            Self::Etcd => Some(milliseconds(1200)),
+            Self::Etcd | Self::Raft => Some(milliseconds(1200)),
             Self::Patroni => Some(PATRONI_TTL),
             Self::Redis => Some(seconds(30)),
             Self::Postgresql | Self::Mysql | Self::Galera => None,
@@ -72,7 +82,7 @@ impl System {
     pub(super) const fn lease(self) -> Option<Duration> {
         match self {
             Self::RaftNode => Some(milliseconds(300)),
-            Self::Etcd => Some(seconds(2)),
+            Self::Etcd | Self::Raft => Some(seconds(2)),
             Self::Patroni => Some(seconds(20)),
             Self::Redis | Self::Postgresql | Self::Mysql | Self::Galera => None,
         }
