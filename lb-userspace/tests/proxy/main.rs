@@ -10,6 +10,7 @@ mod hanging;
 mod init;
 mod kubernetes;
 mod operations;
+mod own_service;
 mod passwords;
 mod selection;
 mod server;

@@ -1,12 +1,17 @@
 //! The example `examples/raft`: the sample cluster.
 
 use std::net::SocketAddr;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lb_simulator::servers::System;
+use lb_tests::balancer::{Balancer, unit};
+use lb_tests::cluster::{RaftCluster, api_address};
 use lb_tests::http::Connection;
-use lb_tests::privileged;
+use lb_tests::lab::{Lab, Spec, address};
+use lb_tests::wait::wait_for;
+use lb_tests::{binaries, privileged};
 use serde_json::json;
 
 use super::Dialect;
@@ -75,5 +80,43 @@ mod lab {
             example.restart_as_replica(failed_node);
         }
         example.finish();
+    }
+
+    #[test]
+    fn a_raft_url_serves_through_a_crash_and_a_partition() {
+        privileged!();
+        let lab = Lab::new(&Spec::for_test(3)).unwrap();
+        let mut cluster = RaftCluster::start(&lab).unwrap();
+        cluster.wait_until_settled(Raft::WAIT_TIMEOUT).unwrap();
+        // `Balancer` passes a file to `lb run`, so here it only prepares the directories.
+        let balancer = Balancer::on_host(&lab, lab.balancer(), "url", "").unwrap();
+        let mut command = Command::new(binaries::find("lb").unwrap());
+        let nodes = [1, 2, 3].map(|id| api_address(id).to_string());
+        command.args(["run", &format!("raft://{}", nodes.join(","))]);
+        command.arg("--bpffs").arg(lab.bpffs().join("url"));
+        command
+            .arg("--run-dir")
+            .arg(lab.run_directory().join("url"));
+        unit::restrict(&mut command).unwrap();
+        let mut agent = lab.balancer().spawn(command, balancer.log()).unwrap();
+        let expect_writer = |lost: Option<usize>| {
+            let write = || Raft.write((address::BALANCER, 5000).into(), "k", "v").ok();
+            let node = || {
+                lab.nat_client()
+                    .enter(write)
+                    .filter(|&node| Some(node) != lost)
+            };
+            wait_for(3 * Raft::WAIT_TIMEOUT, node)
+                .unwrap_or_else(|| panic!("{}", balancer.output()))
+        };
+        let first = expect_writer(None);
+        cluster.kill(first).unwrap();
+        let second = expect_writer(Some(first));
+        cluster.start_node(first).unwrap();
+        lab.isolate(second).unwrap();
+        expect_writer(Some(second));
+        let services = balancer.stats().unwrap().services;
+        assert!(services.iter().map(|it| it.connections).sum::<u64>() >= 3);
+        assert!(agent.terminate(Raft::WAIT_TIMEOUT).unwrap().success());
     }
 }

@@ -3,6 +3,7 @@
 //! Only the given hosts and the members that they name are contacted. A password is only sent to a
 //! server whose system is known.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -46,6 +47,8 @@ pub(super) struct Cluster<'a> {
     pub reach: Reach,
     /// True if the servers are from the list in the system's `discover`.
     pub has_list: bool,
+    /// The value of `discover`, if it is not the system's.
+    pub discover: Option<Value>,
     /// True if the server rejects the checks with the given login.
     pub needs_login: bool,
     /// True if the login is only for the question for the sessions, because the checks need none.
@@ -238,6 +241,12 @@ pub(super) async fn examine<'a>(
                 .to_owned(),
         );
     }
+    if target
+        .system
+        .is_none_or(|system| system.init.generalizes.is_some())
+    {
+        tried.push("For your own service, add --check-port PORT if /primary has another port; for other paths, see `role` in docs/start/own-service.md.".to_owned());
+    }
     Err(tried)
 }
 
@@ -254,7 +263,7 @@ async fn detect(
         Ok(resolved) => resolved.address.ip(),
         Err(why) => return (Vec::new(), vec![why]),
     };
-    let mut attempts = attempts(wanted, host.port);
+    let mut attempts = attempts(wanted, host.port, host.check_port);
     if target.access.wants_tls() {
         // A server can have a port with TLS beside one without.
         attempts.sort_by_key(|(system, port, _)| {
@@ -280,6 +289,7 @@ async fn detect(
             Ok::<_, String>((system, Resolved::new(line, address)))
         });
     let (mut found, mut failures) = (Vec::<Found>::new(), Vec::new());
+    let mut http_ports = BTreeMap::new();
     for attempt in join_all(attempts).await {
         let (system, server) = match attempt {
             Ok(open) => open,
@@ -302,7 +312,12 @@ async fn detect(
         if found.iter().any(is_known) || host.port.is_some() && !found.is_empty() {
             continue;
         }
-        match identify(system, server, target).await {
+        // A web server would let each request of another protocol time out.
+        let http = http_ports.entry(port).or_insert(None);
+        if http.is_some() && !check_type(system).starts_with("http") {
+            continue;
+        }
+        match identify(system, server, target, http).await {
             Ok(answer) => found.push(answer),
             Err(why) => failures.push(format!("{} at port {port}: {why}", system.name)),
         }
@@ -314,6 +329,7 @@ async fn detect(
 fn attempts(
     wanted: Option<&'static System>,
     port: Option<u16>,
+    given_check_port: Option<u16>,
 ) -> Vec<(&'static System, u16, Option<u16>)> {
     let mut systems: Vec<&System> =
         wanted.map_or_else(|| System::all().iter().collect(), |system| vec![system]);
@@ -321,9 +337,16 @@ fn attempts(
         port.is_some() && [system.port(), system.check_port(), system.init.tls_port].contains(&port)
     };
     if systems.iter().any(is_default) {
-        systems.retain(is_default);
+        // Any service can use the port of another system, but clients must not go to an API.
+        let is_api = systems.iter().any(|system| system.check_port() == port);
+        systems.retain(|system| is_default(system) || system.init.generalizes.is_some() && !is_api);
     }
     systems.sort_by_key(|system| system.init.rank);
+    if given_check_port.is_some() {
+        let attempt =
+            |system: &'static System| Some((system, port.or(system.port())?, given_check_port));
+        return systems.into_iter().filter_map(attempt).collect();
+    }
     let attempts = systems.into_iter().flat_map(|system| {
         let (default, check_port) = (system.port(), system.check_port());
         let for_clients = port.filter(|_| port != check_port).or(default);
@@ -331,12 +354,12 @@ fn attempts(
         let for_checks =
             default.filter(|_| port.is_some() && check_port.is_some() && !is_default(&system));
         let with_tls = system.init.tls_port.filter(|_| port.is_none());
+        let numbered = for_clients.and_then(|port| system.numbered_check_port(port));
         let attempts = [
+            (for_clients.filter(|_| check_port.is_none()), None),
             (
-                for_clients,
-                for_clients
-                    .and_then(|port| system.numbered_check_port(port))
-                    .or(check_port),
+                numbered.or(check_port).and(for_clients),
+                numbered.or(check_port),
             ),
             (for_checks, port),
             (with_tls, None),
@@ -348,11 +371,12 @@ fn attempts(
 }
 
 /// Runs the check of `system`, with and without TLS. If the operator has named the system, any
-/// answer is enough.
+/// answer is enough. Once the port has answered HTTP, `http` says whether it uses TLS.
 async fn identify(
     system: &'static System,
     server: Resolved,
     target: &Target,
+    http: &mut Option<bool>,
 ) -> Result<Found, String> {
     let is_named = target.system.is_some();
     let variants: &[_] = match check_type(system) {
@@ -365,10 +389,26 @@ async fn identify(
     let is_default_port = [system.port(), system.check_port(), system.init.tls_port]
         .contains(&server.line.check_port.or(Some(server.address.port())));
     let mut failures = Vec::new();
+    let is_generic = system.init.generalizes.is_some();
+    // Servers answer a request without TLS with status 400.
+    let has_answered =
+        |report: &CheckReport| report.role.is_some() && report.http_status != Some(400);
     for &tls in variants {
-        let inspector = Approach::anonymous(system, tls, &target.access).inspector(&server)?;
-        let report = inspector.check().await;
+        if http.is_some() && *http != tls {
+            continue;
+        }
+        let approach = Approach::anonymous(system, tls, &target.access);
+        let report = approach.inspector(&server)?.check().await;
+        if is_http && has_answered(&report) {
+            *http = tls;
+        }
         let is_system = match report.outcome {
+            outcome if is_generic && outcome.passed() => {
+                !members::leads(&report) || !variants::answers_any_path(&approach, &server).await
+            }
+            _ if is_generic => {
+                is_named && (report.http_status == Some(503) || needs_login(&report))
+            }
             // Some web servers return status 200 for any path.
             outcome if outcome.passed() && system.init.nodes_on_one_host.is_some() => {
                 is_named
@@ -378,10 +418,12 @@ async fn identify(
                 is_named
                     || !is_http
                     || !system.pool.contains_key("discover")
-                    || inspector.member_list().await.is_ok()
+                    || members::entries(&approach, &server).await.is_ok()
             }
             // A replica that lags fails its check, and so does the leader of a standby cluster.
-            _ if report.http_status == Some(503) => inspector.member_list().await.is_ok(),
+            _ if report.http_status == Some(503) => members::entries(&approach, &server)
+                .await
+                .is_ok_and(|list| !list.is_empty()),
             _ if is_http => needs_login(&report) && (is_named || is_default_port),
             Outcome::UnexpectedStatus | Outcome::UnexpectedContent => check_type(system) != "tcp",
             outcome => outcome.is_rejection(),
@@ -401,11 +443,11 @@ async fn identify(
         }
         failures.push(found);
     }
-    // Servers answer a request without TLS with status 400.
-    let has_answered =
-        |found: &Found| found.report.role.is_some() && found.report.http_status != Some(400);
-    match failures.iter().position(has_answered) {
-        Some(index) if is_named => Ok(failures.swap_remove(index)),
+    match failures
+        .iter()
+        .position(|found| has_answered(&found.report))
+    {
+        Some(index) if is_named && !is_generic => Ok(failures.swap_remove(index)),
         index => Err(failures.swap_remove(index.unwrap_or(0)).report.detail),
     }
 }
@@ -497,6 +539,10 @@ async fn describe<'a>(
         approach = Approach::anonymous(system, tls, &target.access);
     }
     let can_ask = obstacle.is_none() && !needs_ca && !needs_login(&report);
+    if can_ask {
+        members::add_optional_list(&mut approach, &server, target.access.common_check_port()).await;
+        use_only_port(&approach, &mut server, given).await?;
+    }
     let session_problem = match can_ask {
         true => grants::find_problem(&approach.pool(&server)?, server.address).await,
         false => None,
@@ -514,6 +560,7 @@ async fn describe<'a>(
         doubt: None,
         addresses: Vec::new(),
         has_list: false,
+        discover: None,
         reach: Reach::default(),
         needs_login: needs_login(&report) || system.init.needs_login && needs_ca,
         needs_ca,
@@ -554,12 +601,38 @@ async fn describe<'a>(
     Ok(cluster)
 }
 
+/// Sends the clients to the given port, too, if it has answered `/primary` and nothing speaks for the
+/// system's default: that port is closed, and no member list names one.
+async fn use_only_port(
+    approach: &Approach,
+    server: &mut Resolved,
+    given: &[GivenHost],
+) -> Result<(), String> {
+    let (system, check_port) = (approach.system, server.line.check_port);
+    let leader_path = system
+        .pool_default(&["role", "leader"])
+        .and_then(Value::as_str);
+    if let Some(port) = check_port.filter(|_| check_port != system.check_port())
+        && leader_path == Some("/primary")
+        && given.iter().any(|host| host.port == check_port)
+        && probe_port(server.address, TIMEOUT).await.is_err()
+        && members::entries(approach, server)
+            .await
+            .unwrap_or_default()
+            .is_empty()
+    {
+        server.address.set_port(port);
+        server.line.address = Endpoint::parse(&server.line.address.host(), Some(port))?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn ports(system: Option<&str>, port: Option<u16>) -> Vec<(&'static str, u16, Option<u16>)> {
-        let attempts = attempts(system.and_then(System::find), port).into_iter();
+        let attempts = attempts(system.and_then(System::find), port, None).into_iter();
         attempts
             .map(|(system, port, check_port)| (&*system.name, port, check_port))
             .collect()
@@ -570,11 +643,14 @@ mod tests {
         for system in System::all() {
             assert!(ports(None, None).iter().any(|port| port.0 == system.name));
         }
-        assert_eq!(ports(None, Some(8501)), [("consul", 8501, None)]);
+        assert_eq!(
+            ports(None, Some(8501)),
+            [("consul", 8501, None), ("raft", 8501, None)]
+        );
         let patroni = ("patroni", 5432, Some(8008));
         assert_eq!(
             ports(None, Some(5432)),
-            [patroni, ("postgresql", 5432, None)]
+            [patroni, ("postgresql", 5432, None), ("raft", 5432, None)]
         );
         assert_eq!(ports(None, Some(8008)), [patroni]);
     }
@@ -584,5 +660,10 @@ mod tests {
         let expected = [("patroni", 6432, Some(8008)), ("patroni", 5432, Some(6432))];
         assert_eq!(ports(Some("patroni"), Some(6432)), expected);
         assert_eq!(ports(Some("redis"), Some(7000)), [("redis", 7000, None)]);
+        assert_eq!(ports(Some("raft"), Some(7000)), [("raft", 7000, None)]);
+        assert_eq!(
+            ports(Some("raft"), Some(8082)),
+            [("raft", 8082, None), ("raft", 8082, Some(10002))]
+        );
     }
 }

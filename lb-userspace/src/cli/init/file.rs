@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use lb_config::toml_text::format_value;
-use lb_config::{Endpoint, Login, MemberSearch, Route, ServerName, System};
+use lb_config::{Endpoint, Login, Route, ServerName, System};
 use lb_host::network::resolver::SystemResolver;
 use toml::{Table, Value};
 
@@ -39,33 +39,49 @@ impl ServerLine {
 
     /// Returns the servers on `hosts`. `port` is for those without a port for clients.
     pub fn of_hosts(system: &System, hosts: &[GivenHost], port: Option<u16>) -> Vec<Self> {
-        let addresses = hosts.iter().filter_map(|host| {
-            let own = host.port.filter(|port| Some(*port) != system.check_port());
-            host.with_port(own.or(port)?).ok()
-        });
-        let mut addresses: Vec<_> = addresses.collect();
-        if let ([host @ GivenHost { port: None, .. }], Some(first), Some(nodes)) =
-            (hosts, port, system.init.nodes_on_one_host)
-        {
-            addresses.extend((1..nodes).filter_map(|offset| host.with_port(first + offset).ok()));
-        }
-        let line = |address: Endpoint| Self {
-            check_port: address
-                .port()
-                .and_then(|port| system.numbered_check_port(port)),
-            ..Self::at(address)
+        let nodes = system.init.nodes_on_one_host;
+        let line = |host: &GivenHost, port| {
+            Some(Self {
+                check_port: host
+                    .check_port
+                    .or(nodes.and(system.numbered_check_port(port))),
+                ..Self::at(host.with_port(port).ok()?)
+            })
         };
-        addresses.into_iter().map(line).collect()
+        if let (
+            [
+                host @ GivenHost {
+                    port: None,
+                    check_port: None,
+                    ..
+                },
+            ],
+            Some(first),
+            Some(nodes),
+        ) = (hosts, port, nodes)
+        {
+            return (first..first + nodes)
+                .filter_map(|port| line(host, port))
+                .collect();
+        }
+        let lines = hosts.iter().filter_map(|host| {
+            let is_for_clients = host.check_port.is_some() || host.port != system.check_port();
+            line(host, host.port.filter(|_| is_for_clients).or(port)?)
+        });
+        lines.collect()
     }
 
     /// Returns the shortest value for the key `server`.
-    fn to_value(&self, system: &System) -> Value {
+    fn to_value(&self, system: &System, access: &AccessOptions) -> Value {
         let host = self.address.host();
         let address = match self.address.port() == system.port() {
             true => host.clone(),
             false => self.address.to_string(),
         };
-        let default_check_port = system.check_port().or(self.address.port());
+        let default_check_port = access
+            .common_check_port()
+            .or(system.check_port())
+            .or(self.address.port());
         let mut table = Table::new();
         let name = self.name.as_ref().filter(|name| name.as_str() != host);
         table.extend(name.map(|name| ("name".to_owned(), name.as_str().into())));
@@ -107,6 +123,9 @@ pub(super) fn check_keys(system: &System, tls: Option<bool>, access: &AccessOpti
         ("http" | "https", _) | (_, None | Some(false)) => None,
         (_, Some(true)) => set("tls", true.into()),
     };
+    if let Some(port) = access.common_check_port() {
+        set("port", i64::from(port).into());
+    }
     let mut keys = certificate_keys(access);
     keys.extend(
         access
@@ -179,7 +198,8 @@ pub(super) struct ConfigText {
     reach: Reach,
     has_hook: bool,
     peers: Option<PeerLayout>,
-    discover: Table,
+    /// Replaces the system's value.
+    discover: Option<Value>,
 }
 
 impl ConfigText {
@@ -195,7 +215,7 @@ impl ConfigText {
             reach: cluster.reach,
             has_hook: cluster.reach == Reach::Ethernet,
             peers: None,
-            discover: Table::new(),
+            discover: cluster.discover.clone(),
         }
     }
 
@@ -219,20 +239,16 @@ impl ConfigText {
             reach,
             has_hook: reach == Reach::Ethernet,
             peers: None,
-            discover: Table::new(),
+            discover: None,
         }
     }
 
     /// Makes the agent repeat the search for servers, because a URL has no file to which an operator
     /// could add them.
     pub fn keep_searching(&mut self) {
-        self.discover.extend(
-            self.system
-                .init
-                .members
-                .iter()
-                .flat_map(MemberSearch::to_discover),
-        );
+        if let Some(search) = &self.system.init.members {
+            self.discover.get_or_insert(search.to_discover().into());
+        }
     }
 
     /// Takes the pool from `other`. The rest cannot change while the agent runs.
@@ -311,7 +327,7 @@ impl fmt::Display for ConfigText {
         let servers = self
             .servers
             .iter()
-            .map(|server| server.to_value(self.system));
+            .map(|server| server.to_value(self.system, &self.access));
         let servers = format_value(&Value::Array(servers.collect()));
         writeln!(out, "# {title}. `lb check --print` shows all settings.\n")?;
         if !self.has_hook {
@@ -337,14 +353,13 @@ impl fmt::Display for ConfigText {
         if self.has_session_login {
             login_key = "sessions.login";
         }
-        for (key, table) in [
-            (login_key, login),
-            ("check", check),
-            ("discover", self.discover.clone()),
-        ] {
+        for (key, table) in [(login_key, login), ("check", check)] {
             if !table.is_empty() {
                 writeln!(out, "{key} = {}", format_value(&table.into()))?;
             }
+        }
+        if let Some(discover) = &self.discover {
+            writeln!(out, "discover = {}", format_value(discover))?;
         }
         let any = if self.is_ipv6 { "[::]" } else { "*" };
         let vip = self.peers.as_ref().map(|peers| match peers.vip {
@@ -419,7 +434,7 @@ mod tests {
                 is_ipv6: true,
                 reach: Reach::Ethernet,
                 has_hook: true,
-                discover: Table::new(),
+                discover: None,
                 peers: Some(PeerLayout {
                     vip: "fd00::100".parse().unwrap(),
                     balancers: balancers.to_vec(),

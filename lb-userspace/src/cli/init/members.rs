@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::join_all;
-use lb_config::{Endpoint, ListEntry, MemberSearch};
+use lb_config::{Endpoint, ListEntry, MemberSearch, System};
 use lb_engine::{CheckReport, Outcome, Role};
 use lb_host::network::resolver::SystemResolver;
 
@@ -31,19 +31,43 @@ pub(super) async fn find(
     };
     let port = first.address.port();
     let is_port_given = given.iter().any(|host| host.port == Some(port));
-    let listed = match cluster.needs_login {
+    let mut listed = match cluster.needs_login {
         true => Ok(Vec::new()),
         false => complete_list(approach, &first, is_port_given, resolver).await,
     };
     let mut others = ServerLine::of_hosts(cluster.system, given, Some(port));
-    // If the first host was given with its check port, so were the others.
-    if first.line.check_port != cluster.system.check_port() && !is_port_given {
-        for (line, host) in others.iter_mut().zip(given) {
-            (line.address, line.check_port) =
-                (host.with_port(port)?, host.port.or(first.line.check_port));
+    // If the first host has an unusual check port, those of the others are found in the same way.
+    let check_port = first
+        .line
+        .check_port
+        .filter(|&port| Some(port) != cluster.system.check_port());
+    let is_check_port_given = given.iter().any(|host| host.port == check_port);
+    for (line, host) in others.iter_mut().zip(given) {
+        if check_port.is_none() || host.check_port.is_some() {
+            continue;
         }
+        if is_check_port_given && !is_port_given {
+            line.address = host.with_port(port)?;
+        }
+        let own = match is_check_port_given {
+            true => host.port,
+            false => line
+                .address
+                .port()
+                .and_then(|port| cluster.system.numbered_check_port(port)),
+        };
+        line.check_port = own.or(check_port);
     }
     others.retain(|line| line.address != first.line.address);
+    if let Ok(lines) = &mut listed
+        && let Some(address) = find_dropped_port(given, lines, cluster.system, resolver).await
+    {
+        search.findings.push(format!(
+            "The member list has another port for {address}, so it is not used: name all servers."
+        ));
+        cluster.discover = Some(false.into());
+        lines.clear();
+    }
     let mut given = Resolved::look_up_all(&others, resolver).await;
     match listed {
         Ok(listed) => search.add_listed(listed, &given).await,
@@ -54,6 +78,7 @@ pub(super) async fn find(
     given.push(first.clone());
     cluster.has_list = !search.servers.is_empty();
     if cluster.has_list {
+        cluster.discover = approach.keys.get("discover").cloned();
         cluster.strangers = search.add_unlisted(&given, report).await;
     } else {
         search
@@ -118,6 +143,53 @@ pub(super) async fn find(
     Ok(())
 }
 
+/// Returns a given host that `listed` only has with another port than the operator has written.
+async fn find_dropped_port(
+    given: &[GivenHost],
+    listed: &[ServerLine],
+    system: &System,
+    resolver: &SystemResolver,
+) -> Option<Endpoint> {
+    let with_ports = given
+        .iter()
+        .filter_map(|host| host.with_port(host.port?).ok());
+    let given =
+        Resolved::look_up_all(&Vec::from_iter(with_ports.map(ServerLine::at)), resolver).await;
+    let listed = Resolved::look_up_all(listed, resolver).await;
+    let is_dropped = |host: &Resolved| {
+        let mut on_host = listed
+            .iter()
+            .filter(|it| it.address.ip() == host.address.ip())
+            .peekable();
+        let has_port = |it: &Resolved| {
+            it.address == host.address
+                || it.line.check_port.or(system.check_port()) == Some(host.address.port())
+        };
+        on_host.peek().is_some() && !on_host.any(has_port)
+    };
+    Some(given.into_iter().find(is_dropped)?.line.address)
+}
+
+/// Adds the first of the system's optional member lists that `server` has. `check_port` is the one
+/// that the pool has for all servers.
+pub(super) async fn add_optional_list(
+    approach: &mut Approach,
+    server: &Resolved,
+    check_port: Option<u16>,
+) {
+    for list in &approach.system.init.optional_lists {
+        let mut with_list = approach.clone();
+        with_list
+            .keys
+            .insert("discover".to_owned(), list.clone().into());
+        let can_check = list.contains_key("check_address") || server.line.check_port == check_port;
+        if can_check && entries(&with_list, server).await.is_ok() {
+            *approach = with_list;
+            return;
+        }
+    }
+}
+
 /// Returns the result of a check in a few words.
 pub(super) fn summarize(report: &CheckReport) -> String {
     match report.role.as_ref().map(|role| role.role) {
@@ -178,7 +250,10 @@ async fn use_name_of_check(entry: &mut ListEntry, resolver: &SystemResolver) {
 }
 
 /// Returns the usable entries in the list of `discover`.
-async fn entries(approach: &Approach, server: &Resolved) -> Result<Vec<ListEntry>, String> {
+pub(super) async fn entries(
+    approach: &Approach,
+    server: &Resolved,
+) -> Result<Vec<ListEntry>, String> {
     let Some(discover) = approach.pool(server)?.discover else {
         return Ok(Vec::new());
     };
@@ -226,7 +301,7 @@ fn is_rival(report: &CheckReport, leader: &CheckReport) -> bool {
     leads(report) && leads(leader) && !follows
 }
 
-fn leads(report: &CheckReport) -> bool {
+pub(super) fn leads(report: &CheckReport) -> bool {
     report
         .role
         .as_ref()

@@ -12,6 +12,9 @@ use percent_encoding::percent_decode_str;
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(id = "access")]
 pub(in crate::cli) struct AccessOptions {
+    /// The port for health checks, if it is not the usual one: one for all hosts, or one for each
+    #[arg(long, value_name = "PORT[,PORT…]", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..))]
+    pub check_port: Vec<u16>,
     /// The user for health checks [default for PostgreSQL and MySQL: lb]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
@@ -49,6 +52,14 @@ fn absolute_path() -> impl TypedValueParser<Value = PathBuf> {
 }
 
 impl AccessOptions {
+    /// Returns the check port if the operator has given one for all hosts.
+    pub fn common_check_port(&self) -> Option<u16> {
+        self.check_port
+            .first()
+            .copied()
+            .filter(|_| self.check_port.len() == 1)
+    }
+
     /// Returns true if the operator has asked for TLS.
     pub fn wants_tls(&self) -> bool {
         self.has_tls_scheme || self.ca_file.is_some() || self.cert_file.is_some()
@@ -66,13 +77,16 @@ pub(super) struct GivenHost {
     /// An IP address without brackets, or a host name.
     pub name: String,
     pub port: Option<u16>,
+    /// From `--check-port`. With it, `port` is always that of the clients.
+    pub check_port: Option<u16>,
 }
 
 impl GivenHost {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str, check_port: Option<u16>) -> Result<Self, String> {
         let endpoint = Endpoint::parse(text, Some(u16::MAX)).map_err(|why| hide_passwords(&why))?;
         Ok(Self {
             name: endpoint.host(),
+            check_port,
             port: Endpoint::parse(text, None)
                 .ok()
                 .and_then(|with_port| with_port.port()),
@@ -124,11 +138,18 @@ impl Target {
         if hosts.split(',').any(str::is_empty) {
             return Err("a host is missing; write for example patroni://db1".to_owned());
         }
+        let (ports, count) = (access.check_port.len(), hosts.split(',').count());
+        if ports > 1 && ports != count {
+            return Err(format!(
+                "--check-port has {ports} ports; write one, or one for each host"
+            ));
+        }
+        let mut check_ports = access.check_port.iter().copied().cycle();
         Ok(Self {
             system,
             hosts: hosts
                 .split(',')
-                .map(GivenHost::parse)
+                .map(|host| GivenHost::parse(host, check_ports.next()))
                 .collect::<Result<_, _>>()?,
             access,
         })

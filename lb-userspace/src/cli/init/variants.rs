@@ -26,6 +26,22 @@ pub(super) async fn hidden_system(
     (report.identity.cluster_size > Some(0)).then_some((system, report))
 }
 
+/// Returns true for a web server that answers any path with status 200, and so seems to lead.
+pub(super) async fn answers_any_path(approach: &Approach, server: &Resolved) -> bool {
+    for path in ["/replica", "/lb-expects-status-404"] {
+        let mut approach = approach.clone();
+        approach
+            .keys
+            .extend(toml! { role = { leader = path, replica = false } });
+        if let Ok(inspector) = approach.inspector(server)
+            && inspector.check().await.outcome != lb_engine::Outcome::Answered
+        {
+            return false;
+        }
+    }
+    true
+}
+
 /// Returns the reason if the server runs in a mode for which `lb` is not suitable.
 pub(super) async fn why_unsupported(approach: &Approach, server: &Resolved) -> Option<String> {
     for (pattern, reason) in approach.system.init.unsupported.clone() {

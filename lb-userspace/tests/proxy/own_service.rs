@@ -1,0 +1,243 @@
+//! The page "Your own Raft service": its contract, and its settings for other answers.
+
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::thread;
+
+use lb_api::{Role, ServerState};
+use lb_config::Config;
+use serde_json::{Value as Json, json};
+
+use crate::agent::Agent;
+
+const PAGE: &str = include_str!("../../../docs/start/own-service.md");
+
+/// What a node knows when it answers.
+struct Node {
+    id: usize,
+    leads: bool,
+    leader: usize,
+    all: [SocketAddr; 3],
+}
+
+/// Three web servers.
+struct Cluster {
+    all: [SocketAddr; 3],
+    /// A bit for each node that claims to lead. The highest one was elected last.
+    claims: Arc<AtomicUsize>,
+    other_protocols: Arc<AtomicUsize>,
+}
+
+impl Cluster {
+    fn start(answer: fn(&Node, &str) -> (u16, Json)) -> Self {
+        let listeners = ["127.0.0.31", "127.0.0.32", "127.0.0.33"]
+            .map(|ip| TcpListener::bind((ip, 0)).unwrap());
+        let all = listeners.each_ref().map(|it| it.local_addr().unwrap());
+        let [claims, other_protocols] = [1, 0].map(|value| Arc::new(AtomicUsize::new(value)));
+        for (id, listener) in listeners.into_iter().enumerate() {
+            let (claims, other_protocols) = (claims.clone(), other_protocols.clone());
+            thread::spawn(move || {
+                for mut stream in listener.incoming().flatten() {
+                    let mut request = [0; 4096];
+                    let length = stream.read(&mut request).unwrap_or(0);
+                    let request = String::from_utf8_lossy(&request[..length]);
+                    let Some(path) = request
+                        .split(' ')
+                        .nth(1)
+                        .filter(|_| request.contains(" HTTP/"))
+                    else {
+                        other_protocols.fetch_add(length, SeqCst);
+                        continue;
+                    };
+                    let claims = claims.load(SeqCst);
+                    let (leads, leader) = (claims & (1 << id) != 0, claims.ilog2() as usize);
+                    let leader = if leads { id } else { leader };
+                    let (status, body) = answer(
+                        &Node {
+                            id,
+                            leads,
+                            leader,
+                            all,
+                        },
+                        path,
+                    );
+                    let _ =
+                        stream.write_all(format!("HTTP/1.0 {status} -\r\n\r\n{body}").as_bytes());
+                }
+            });
+        }
+        Self {
+            all,
+            claims,
+            other_protocols,
+        }
+    }
+
+    fn hosts(&self) -> String {
+        self.all.map(|it| it.to_string()).join(",")
+    }
+
+    /// Starts an agent whose pool has these keys and the first `named` nodes.
+    fn agent(&self, named: usize, keys: &str) -> Agent {
+        let (mut agent, all) = (Agent::new(&[], ""), self.all.map(|it| it.to_string()));
+        agent.configure_pool(&format!(
+            "server = {:?}\ncheck.timeout = '60s'\n{keys}",
+            &all[..named]
+        ));
+        agent.run();
+        agent
+    }
+
+    /// Checks that the writes leave a leader that is cut off, and return when it is elected again.
+    fn expect_failovers(&self, agent: &Agent) {
+        for (claims, leader) in [(0b001, 0), (0b011, 1), (0b010, 1), (0b001, 0)] {
+            self.claims.store(claims, SeqCst);
+            agent.wait_for_status("the leader, and later checks of all nodes", |status| {
+                let pool = &status.pools[0];
+                let is_right = |(id, address): (usize, &SocketAddr)| {
+                    let role = if claims & (1 << id) == 0 {
+                        Role::Replica
+                    } else {
+                        Role::Leader
+                    };
+                    pool.servers.iter().any(|it| {
+                        (it.address, it.state, it.role) == (*address, ServerState::Up, role)
+                            && (pool.leader.as_ref() == Some(&it.name)) == (id == leader)
+                            && it.check.as_ref().is_some_and(|check| {
+                                Some(check.ago_ms + check.took_ms + 10) < pool.leader_since_ms
+                            })
+                    })
+                };
+                self.all.iter().enumerate().all(is_right)
+            });
+        }
+    }
+}
+
+fn only_primary(node: &Node, path: &str) -> (u16, Json) {
+    match path {
+        "/primary" => (if node.leads { 200 } else { 503 }, Json::Null),
+        _ => (404, Json::Null),
+    }
+}
+
+fn init(arguments: &[&str]) -> lb_config::Pool {
+    let file = Agent::new(&[], "").lb(&[&["init"], arguments].concat());
+    Config::parse(&file).unwrap().pools.remove("db").unwrap()
+}
+
+fn addresses(pool: &lb_config::Pool) -> Vec<(SocketAddr, SocketAddr)> {
+    pool.servers
+        .iter()
+        .map(|it| (it.address, it.check_address))
+        .collect()
+}
+
+/// Returns the keys of the pool below a heading of the page, without its servers.
+fn settings(heading: &str) -> String {
+    let (_, rest) = PAGE.split_once(heading).unwrap();
+    let lines = rest.split("```").nth(1).unwrap().lines().skip(2);
+    Vec::from_iter(lines.filter(|line| !line.starts_with("server")))
+        .join("\n")
+        .replace("pool.kv", "pool.p")
+}
+
+#[test]
+fn the_leaders_path_is_enough() {
+    for keys in ["system = 'raft'", "system = 'raft'\nrole.replica = false"] {
+        let cluster = Cluster::start(only_primary);
+        let agent = cluster.agent(3, keys);
+        cluster.expect_failovers(&agent);
+        assert!(agent.lb(&["status"]).contains("X-Raft-Term"));
+    }
+}
+
+#[test]
+fn the_paths_are_recognized_without_requests_that_would_time_out() {
+    let cluster = Cluster::start(only_primary);
+    for claims in [0b001, 0b100] {
+        cluster.claims.store(claims, SeqCst);
+        let pool = init(&[&cluster.hosts()]);
+        assert_eq!(addresses(&pool), cluster.all.map(|it| (it, it)));
+        assert_eq!(pool.role.unwrap().evidence, lb_config::Evidence::Raft);
+    }
+    assert_eq!(cluster.other_protocols.load(SeqCst), 0);
+}
+
+#[test]
+fn an_ordinary_web_server_is_no_raft_service() {
+    for cluster in [
+        Cluster::start(|_, _| (200, Json::Null)),
+        Cluster::start(|_, _| (404, Json::Null)),
+    ] {
+        let error = Agent::new(&[], "").error(&["init", &cluster.hosts()]);
+        assert!(error.contains("--check-port"), "{error}");
+    }
+}
+
+#[test]
+fn no_given_port_is_replaced() {
+    let cluster = Cluster::start(only_primary);
+    for system in ["raft", "d-engine", "raft-node"] {
+        let pool = init(&[&format!("{system}://{}", cluster.hosts())]);
+        assert_eq!(addresses(&pool), cluster.all.map(|it| (it, it)), "{system}");
+    }
+    let ports = cluster.all.map(|it| it.port().to_string()).join(",");
+    let pool = init(&[
+        "raft://127.0.0.31:7,127.0.0.32:7,127.0.0.33:7",
+        "--check-port",
+        &ports,
+    ]);
+    assert_eq!(
+        addresses(&pool),
+        cluster.all.map(|it| ((it.ip(), 7).into(), it))
+    );
+}
+
+#[test]
+fn a_member_list_is_followed_unless_it_would_replace_a_given_port() {
+    let cluster = Cluster::start(|node, path| match path {
+        "/members" => (
+            200,
+            json!({ "members": node.all.map(|api| json!({ "api": api })) }),
+        ),
+        _ => only_primary(node, path),
+    });
+    let pool = init(&[&format!("raft://{}", cluster.all[1])]);
+    assert!(pool.discover.is_some() && pool.servers.len() == 3);
+    let other = Cluster::start(only_primary).all[2];
+    let pool = init(&[&format!("raft://{},{other}", cluster.all[1])]);
+    assert!(pool.discover.is_none() && addresses(&pool).contains(&(other, other)));
+}
+
+#[test]
+fn the_settings_for_openraft_find_members_and_terms() {
+    let cluster = Cluster::start(|node, _| {
+        let [a, b, c] = node.all.map(|addr| json!({ "addr": addr }));
+        let metrics = json!({
+            "id": node.id, "current_leader": node.leader, "current_term": node.leader + 5,
+            "state": if node.leads { "Leader" } else { "Follower" },
+            "membership_config": { "membership": { "nodes": { "0": a, "1": b, "2": c } } },
+        });
+        (200, json!({ "Ok": metrics }))
+    });
+    let agent = cluster.agent(1, &settings("### openraft"));
+    for (claims, term) in [(0b001, 5), (0b101, 7)] {
+        cluster.claims.store(claims, SeqCst);
+        agent.wait_for_status("the members and the term", |status| {
+            let pool = &status.pools[0];
+            (pool.servers.len(), pool.term, &pool.note) == (3, Some(term), &None)
+        });
+    }
+}
+
+#[test]
+fn the_settings_for_hraftd_follow_the_leader() {
+    let cluster = Cluster::start(|node, _| {
+        let [me, leader] = [node.id, node.leader].map(|id| json!({ "id": format!("node{id}") }));
+        (200, json!({ "me": me, "leader": leader }))
+    });
+    cluster.expect_failovers(&cluster.agent(3, &settings("### hashicorp/raft")));
+}
