@@ -34,7 +34,24 @@ test_each_data_path!(
     an_invalid_file_is_rejected_with_the_errors_of_lb_check,
     services_can_be_added_and_removed_and_their_connections_are_drained,
     only_the_connections_of_removed_servers_are_reset,
+    a_removed_service_keeps_its_idle_timeout,
 );
+
+fn a_removed_service_keeps_its_idle_timeout(path: DataPath) {
+    let keys = "idle_timeout = \"4s\"\ndrain_timeout = \"1h\"";
+    let site = Site::on(path).start_with(|lb| lb.write_service = keys.to_owned());
+    let mut idle = site.connect().unwrap();
+    idle.ping().unwrap();
+    let (file, listen) = (site.balancer.configuration(), site.family().write());
+    let moved = SocketAddr::new(listen.ip(), 9000).to_string();
+    let toml = fs::read_to_string(file).unwrap();
+    assert!(toml.contains(&listen.to_string()));
+    fs::write(file, toml.replace(&listen.to_string(), &moved)).unwrap();
+    site.balancer.reload().unwrap();
+    idle.stream().set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let end = idle.stream().peek(&mut [0]).map_err(|error| error.kind());
+    assert_eq!(end, Err(std::io::ErrorKind::ConnectionReset));
+}
 
 fn an_invalid_file_is_rejected_with_the_errors_of_lb_check(path: DataPath) {
     let mut site = Site::on(path).start();

@@ -201,7 +201,7 @@ impl SweepWorker {
             match command_receiver
                 .recv_timeout(next_sweep.saturating_duration_since(Instant::now()))
             {
-                Ok(Command::SetTimeouts(timeouts)) => self.timeouts = timeouts,
+                Ok(Command::SetTimeouts(timeouts)) => self.timeouts.update(timeouts),
                 Ok(Command::List(filter, reply)) => {
                     let _ = reply.send(list::list(&self.table, &filter));
                 }

@@ -12,7 +12,7 @@ use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::{Mode, TargetId};
 use lb_common::tables::timeouts::CloseKind;
 use lb_common::wire::addr::Address;
-use lb_config::{OnIdle, Service, Timeouts};
+use lb_config::{Change, OnIdle, Timeouts};
 
 use super::Sweep;
 use super::cpu_meter::CpuMeter;
@@ -45,11 +45,17 @@ pub struct FlowTimeouts {
 }
 
 impl FlowTimeouts {
+    /// Applies new timeouts. A removed service keeps its idle timeout while its connections drain.
+    pub(super) fn update(&mut self, new: Self) {
+        self.closed = new.closed;
+        self.idle.extend(new.idle);
+    }
+
     /// Returns how long a connection may stay without a segment, and what happens when it expires.
     fn timeout(&self, service: ServiceId, progress: Progress) -> (Duration, OnIdle) {
         let idle = self.idle.get(&service).copied();
-        // The service may have been removed from the configuration.
-        let (idle, on_idle) = idle.unwrap_or((Service::IDLE_TIMEOUT, OnIdle::Reset));
+        // If the service was removed before this agent started, its drain ends the connection.
+        let (idle, on_idle) = idle.unwrap_or((Change::DEADLINE_MAX, OnIdle::Reset));
         let closed = match CloseKind::of(progress) {
             None => return (idle, on_idle),
             Some(CloseKind::Reset) if progress.contains(Progress::INEXACT_RESET) => {
@@ -404,7 +410,7 @@ mod tests {
         let Timeouts {
             fin, reset, rest, ..
         } = timeouts.closed;
-        let idle = (Service::IDLE_TIMEOUT, OnIdle::Reset);
+        let idle = (Change::DEADLINE_MAX, OnIdle::Reset);
         let client_fin = Progress::CLIENT_FIN;
         let server_first = Progress::SERVER_FIN.with(Progress::SERVER_CLOSED_FIRST);
         let table = [
@@ -424,14 +430,15 @@ mod tests {
     }
 
     #[test]
-    fn each_service_has_its_own_idle_timeout() {
+    fn each_service_has_its_own_idle_timeout_even_after_its_removal() {
         let minute = (Duration::from_secs(60), OnIdle::Remove);
-        let timeouts = FlowTimeouts {
+        let mut timeouts = FlowTimeouts {
             idle: [(ServiceId(1), minute)].into(),
             ..FlowTimeouts::default()
         };
+        timeouts.update(FlowTimeouts::default());
         assert_eq!(timeouts.timeout(ServiceId(1), Progress(0)), minute);
         let (default_timeout, _) = timeouts.timeout(ServiceId(2), Progress(0));
-        assert_eq!(default_timeout, Service::IDLE_TIMEOUT);
+        assert_eq!(default_timeout, Change::DEADLINE_MAX);
     }
 }

@@ -250,7 +250,8 @@ impl Proxy {
                 error!(listen = %service.listen, %error, "cannot attach the filter of a listener");
             }
         }
-        *self.shared.settings.lock() = Arc::new(Settings::new(config));
+        let settings = Settings::new(config).after(&self.shared.settings.lock());
+        *self.shared.settings.lock() = Arc::new(settings);
         self.shared.policy.tables().limits = config.limits;
         self.update_host(config);
     }

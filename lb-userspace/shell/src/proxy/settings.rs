@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use lb_common::wire::proxy_header::Version;
-use lb_config::{Config, Mode, Service};
+use lb_config::{Change, Config, Mode, Service};
 
 /// The services, by their address and port.
 #[derive(Debug, Default)]
@@ -48,14 +48,27 @@ impl Settings {
         }
     }
 
-    /// Returns the settings of a service. One that was removed has the defaults.
+    /// Keeps the idle timeouts of the services that only `previous` has, for their draining connections.
+    pub(super) fn after(mut self, previous: &Self) -> Self {
+        for (&listen, old) in &previous.services {
+            let removed = ServiceSettings {
+                idle_timeout: old.idle_timeout,
+                ..self.of(listen)
+            };
+            self.services.entry(listen).or_insert(removed);
+        }
+        self
+    }
+
+    /// Returns the settings of a service. If it was removed before this agent started, only its drain
+    /// ends its connections.
     pub(super) fn of(&self, listen: SocketAddr) -> ServiceSettings {
         self.services
             .get(&listen)
             .copied()
             .unwrap_or(ServiceSettings {
                 is_proxied: false,
-                idle_timeout: Service::IDLE_TIMEOUT,
+                idle_timeout: Change::DEADLINE_MAX,
                 queue_timeout: Duration::ZERO,
                 send_proxy: None,
                 may_half_close: true,
