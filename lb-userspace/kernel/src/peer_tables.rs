@@ -12,6 +12,10 @@ use lb_common::wire::addr::{Ipv6, Mac, Port};
 use crate::load::{Datapath, OpenError};
 use crate::mirror::Mirror;
 
+/// The value in PEER_MACS while no other balancer could take over. It is 1 otherwise. The kernel
+/// program only reads the keys; the value is for `lb detach`, which runs without an agent.
+pub(crate) const ALL_ABSENT: u8 = 2;
+
 /// The ways to the other balancers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerWays {
@@ -63,13 +67,14 @@ impl PeerTables {
         Ok((tables, adopted))
     }
 
-    /// Replaces the ways to the other balancers.
+    /// Replaces the ways to the other balancers. `is_alone` is true if all of them are absent.
     ///
     /// # Errors
     /// A map cannot be written.
-    pub fn set_ways(&mut self, ways: PeerWays) -> Result<(), MapError> {
+    pub fn set_ways(&mut self, ways: PeerWays, is_alone: bool) -> Result<(), MapError> {
+        let value = if is_alone { ALL_ABSENT } else { 1 };
         self.macs
-            .replace(ways.macs.iter().map(|mac| (mac.key(), 1)).collect())?;
+            .replace(ways.macs.iter().map(|mac| (mac.key(), value)).collect())?;
         for id in self.delivered.keys().chain(ways.deliveries.keys()) {
             let tag = ways.deliveries.get(id);
             if tag != self.delivered.get(id) {

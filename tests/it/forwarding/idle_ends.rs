@@ -25,6 +25,27 @@ fn both_idle_ends_are_reset_in_nat_mode() {
     check_mode("nat");
 }
 
+#[test]
+fn a_stop_resets_both_idle_ends() {
+    check_stop("nat", Family::V4);
+}
+
+fn check_stop(mode: &str, family: Family) {
+    privileged!();
+    let lab = strict_lab(Hook::Tc);
+    let mut service = EchoService::start(&lab, family, mode, None);
+    let client = connect(lab.nat_client(), family);
+    service.balancer.terminate().unwrap();
+    service.expect_reset(client, "SIGTERM");
+
+    service.balancer.start_process().unwrap();
+    service.balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
+    let client = connect(lab.nat_client(), family);
+    service.balancer.kill().unwrap();
+    service.balancer.detach().unwrap();
+    service.expect_reset(client, "lb detach");
+}
+
 fn check_mode(mode: &str) {
     privileged!();
     for family in Family::BOTH {
@@ -147,9 +168,13 @@ impl EchoService {
     }
 
     /// Runs `lb COMMAND`, and checks that this resets both ends of the idle connection `client`.
-    fn check_reset(&self, mut client: TcpStream, command: &[&str]) {
+    fn check_reset(&self, client: TcpStream, command: &[&str]) {
         let what = format!("{:?} {command:?}", client.local_addr());
         self.balancer.lb(command).unwrap();
+        self.expect_reset(client, &what);
+    }
+
+    fn expect_reset(&self, mut client: TcpStream, what: &str) {
         let error = client.read(&mut [0]).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "{what}");
         let error = self.errors.recv_timeout(WAIT_TIMEOUT);
@@ -168,6 +193,12 @@ impl EchoService {
 
 mod variants {
     use super::*;
+
+    #[test]
+    fn a_stop_resets_both_idle_ends_in_other_modes() {
+        check_stop("local", Family::V6);
+        check_stop("dsr", Family::V4);
+    }
 
     #[test]
     fn both_idle_ends_are_reset_in_local_mode() {

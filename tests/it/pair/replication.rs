@@ -394,6 +394,20 @@ mod variants {
     use super::*;
 
     #[test]
+    fn only_the_stop_of_the_last_balancer_resets_the_connections() {
+        privileged!();
+        let mut pair = ReplicatingPair::start(Hook::Tc, Family::V4, "nat");
+        let mut connections = pair.open(3);
+        pair.wait_until_replicated(0, 3);
+        pair.balancers[0].terminate().unwrap();
+        pair.move_vip(1);
+        connections.send();
+        assert_eq!(connections.count_answers(), (3, 0));
+        pair.balancers[1].terminate().unwrap();
+        assert_eq!(connections.count_answers(), (0, 3));
+    }
+
+    #[test]
     fn a_returning_balancer_gets_all_connections_before_it_is_ready() {
         privileged!();
         const COUNT: usize = 200;

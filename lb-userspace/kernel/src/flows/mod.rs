@@ -7,7 +7,6 @@
 //! connections are counted in one place.
 
 mod cpu_meter;
-mod delivered;
 mod known_peers;
 mod list;
 mod old_flows;
@@ -21,6 +20,7 @@ mod replication;
 mod reset_pass;
 mod resets;
 mod stage;
+mod stop;
 mod sweep;
 mod table;
 mod top_clients;
@@ -33,7 +33,6 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 pub use cpu_meter::Cost;
-pub use delivered::reset_delivered;
 pub use known_peers::KnownPeers;
 use lb_api::UnconfirmedResets;
 use lb_common::tables::target::TargetId;
@@ -44,6 +43,7 @@ pub use quiet::QuietFlows;
 pub use replica_probes::ReplicaProbes;
 pub use replication::{ConnectionReader, ConnectionWriter, Excluded, RejectedConnections, Reports};
 pub use resets::{FlowResets, Urgency};
+pub use stop::reset_abandoned;
 pub use sweep::FlowTimeouts;
 pub use table::FlowMaps;
 use tokio::sync::oneshot;

@@ -105,7 +105,7 @@ impl<A: Family> FamilyFlows<A> {
     }
 
     /// Opens the tables in a directory of pins, for a process that has not loaded the programs. It
-    /// can only read them.
+    /// cannot remove connections.
     pub(super) fn from_pins(pins: &Path) -> anyhow::Result<Self> {
         let map = |name| MapData::from_pin(pins.join(name));
         let flows: Table<A> = Table::open(&map(A::FLOW_LINES)?, &map(A::FLOW_CONTROL)?)?;

@@ -4,13 +4,14 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
 use nix::mount::MsFlags;
 use tracing::{info, warn};
 
 use super::{OpenError, accept_local, attach};
-use crate::flows::reset_delivered;
+use crate::flows::reset_abandoned;
 
 /// Mounts a BPF file system at `path` if there is none.
 pub(super) fn mount_bpffs(path: &Path) -> Result<(), OpenError> {
@@ -39,10 +40,21 @@ pub(super) fn create_directory(path: &Path) -> Result<(), OpenError> {
 
 /// Detaches the programs and removes the directory of pins.
 pub(super) async fn remove_pins(pins: &Path) -> io::Result<()> {
-    if let Err(error) = reset_delivered(pins) {
-        warn!(%error, "cannot reset the connections that this host delivers for other balancers");
+    /// Time for the ends of connections to answer their probes.
+    const ROUND_TRIP: Duration = Duration::from_millis(100);
+    let reset = || {
+        reset_abandoned(pins)
+            .inspect_err(|error| warn!(%error, "cannot reset the open connections"))
+    };
+    let has_connections = reset().is_ok_and(|segments| segments > 0);
+    if has_connections {
+        tokio::time::sleep(ROUND_TRIP).await;
     }
     let mut outcome = attach::detach(pins).await;
+    // Clients that were reset may have connected again.
+    if has_connections {
+        let _ = reset();
+    }
     accept_local::restore(pins).await;
     for name in fs::read_dir(pins)?.flatten().map(|entry| entry.path()) {
         if let Err(error) = fs::remove_file(&name) {

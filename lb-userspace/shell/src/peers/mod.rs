@@ -222,7 +222,8 @@ impl PeerLink {
         let ways = self.finder.find(own, &connected, Instant::now());
         self.known.set_macs(ways.macs.clone());
         self.ways.clone_from(&ways);
-        self.tables.set_ways(ways)?;
+        self.tables
+            .set_ways(ways, self.finder.is_alone(Instant::now()))?;
         if std::mem::take(&mut self.has_new_targets) {
             let targets = own.targets.values();
             let targets = targets.filter(|target| matches!(target.mode, Mode::Nat | Mode::Local));

@@ -142,6 +142,12 @@ impl WayFinder {
         ways
     }
 
+    /// Returns true if no other balancer has been connected for longer than a restart takes.
+    pub(super) fn is_alone(&self, now: Instant) -> bool {
+        let seen = self.hosts.iter().flatten().map(|&(_, seen)| seen);
+        now >= seen.max().unwrap_or(self.adopted.1) + PATIENCE
+    }
+
     fn deliveries(&mut self, own: OwnHost<'_>, now: Instant) -> BTreeMap<TargetId, Tag> {
         let hosts = self.hosts.iter().flatten();
         let servers: BTreeMap<_, _> = hosts
@@ -264,6 +270,15 @@ mod tests {
 
     fn report(number: u8, accepts: bool) -> Option<Host> {
         Some(Balancer::new(number, "10.0.0", accepts).own().describe())
+    }
+
+    #[test]
+    fn a_balancer_is_alone_when_its_peer_has_been_absent_for_a_while() {
+        let start = Instant::now();
+        let mut finder = WayFinder::new(0, Delivery::Direct, PeerWays::default(), start);
+        assert!(!finder.is_alone(start) && finder.is_alone(start + PATIENCE));
+        finder.hosts = vec![Some((Host::default(), start + PATIENCE))];
+        assert!(!finder.is_alone(start + PATIENCE) && finder.is_alone(start + 2 * PATIENCE));
     }
 
     #[test]
