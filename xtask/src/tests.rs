@@ -196,6 +196,8 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "lb-userspace/engine/src/",
         &[
+            "durations",
+            "fate",
             "sessions",
             "server",
             "event",

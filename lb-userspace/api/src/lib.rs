@@ -9,6 +9,7 @@ mod checks;
 mod concern;
 mod events;
 mod explanation;
+mod fate;
 mod flows;
 mod haproxy;
 mod knowledge;
@@ -33,6 +34,7 @@ pub use checks::{CheckCause, CheckStats, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_C
 pub use concern::{Concern, Urgency, lasting};
 pub use events::{AgentEvent, EventFilter, EventKind, Events};
 pub use explanation::Explanation;
+pub use fate::FateStatus;
 pub use flows::{
     ClientFlows, FlowFilter, FlowOrder, FlowStatus, Flows, ResetRequest, ResetResponse,
 };
@@ -93,6 +95,9 @@ pub struct Status {
     /// Targets that get no new connections, with connections that stay until they are idle.
     #[serde(default)]
     pub moving: Vec<MovingStatus>,
+    /// All targets that have connections and get no new ones.
+    #[serde(default)]
+    pub fates: Vec<FateStatus>,
     /// Changes by operators at run time, ordered by pool and server.
     #[serde(default)]
     pub overrides: Vec<OverrideStatus>,

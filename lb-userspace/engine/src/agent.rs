@@ -41,12 +41,14 @@ use lb_config::{
 };
 
 use crate::action::{Action, NicVips, Notice};
-use crate::agent::draining::{DrainPolicy, Draining};
+use crate::agent::draining::Draining;
 use crate::agent::first_server::FirstServers;
 use crate::agent::invariants::BeforeEvent;
 use crate::agent::links::DownLink;
 use crate::agent::lookups::Lookups;
+use crate::durations::COMMAND_WAIT;
 use crate::event::{ClientFailure, Event, NextHop, Role};
+use crate::fate::DrainPolicy;
 use crate::layers::Discovered;
 use crate::pool::Pool;
 use crate::record::{Records, take_renamed};
@@ -64,10 +66,6 @@ const SERVICES_PER_WORK: usize = 16;
 /// The work to compute a slot table, which takes about a millisecond. If the previous service in
 /// the plan needs an equal table, that table is copied instead, which costs one unit.
 const NEW_TABLE_WORK: usize = 4;
-
-/// With `[peers]`, a new agent ends no drain before this time. An operator may have ended the drain
-/// on another balancer while no agent ran here, and that command has to arrive first.
-pub(crate) const COMMAND_WAIT: Duration = Duration::from_secs(2);
 
 /// The configured services, by VIP and port.
 pub(crate) type Listeners = BTreeMap<SocketAddr, ServiceName>;
@@ -384,6 +382,7 @@ impl Agent {
                             member.passed_tests.clone(),
                             member.failing_tests.len(),
                             member.sole_failure(),
+                            pool.only_lags(member),
                             pool.is_deposed(member),
                             member.verdict.is_provisional,
                             member.verdict.has_lost(),
@@ -681,13 +680,16 @@ impl Agent {
         let serving = self.serving();
         self.remember_first_servers(now);
         let mut draining = std::mem::take(&mut self.draining);
-        let policy = |id| match self.drain_policy(id).0 {
-            DrainPolicy::Drain(deadline) if self.config.peers.is_some() => {
-                DrainPolicy::Drain(deadline.postpone_command(self.started + COMMAND_WAIT))
+        let decide = |id| {
+            let mut fate = self.fate(id);
+            if let DrainPolicy::Drain(deadline) = &mut fate.policy
+                && self.config.peers.is_some()
+            {
+                *deadline = deadline.postpone_command(self.started + COMMAND_WAIT);
             }
-            policy => policy,
+            fate
         };
-        let resets = Arc::make_mut(&mut draining).update(now, &serving, policy);
+        let resets = Arc::make_mut(&mut draining).update(now, &serving, decide);
         self.draining = draining;
         resets
     }

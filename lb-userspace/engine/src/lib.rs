@@ -12,6 +12,7 @@
 //! - `pool`: all servers of a pool, and which of them a service may use
 //! - `tables`: the desired contents of the kernel's tables, and the steps to get there
 //! - `queue`: connections that wait for a server
+//! - `fate`, `durations`: what happens to the open connections of a server, and when
 //! - `sessions`: which connections of a drain are closed before its deadline
 //! - `rebalance`: how many connections each server must lose for an even load
 //! - `retry`: connections of the proxy that a server has not accepted
@@ -25,7 +26,9 @@ pub mod action;
 pub mod agent;
 pub mod balancer;
 pub mod coordination;
+pub mod durations;
 pub mod event;
+mod fate;
 pub mod layers;
 mod pool;
 pub mod queue;

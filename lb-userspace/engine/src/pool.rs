@@ -204,6 +204,7 @@ impl Pool {
     pub fn route_candidates(&self) -> Vec<RouteCandidate> {
         let candidates = self.members.iter().map(|member| {
             let verdict = &member.verdict;
+            let is_last_resort = member.last_resort_since.is_some();
             RouteCandidate {
                 server: member.server.address,
                 usability: member.usability(),
@@ -211,20 +212,51 @@ impl Pool {
                 is_outdated: self.is_lagging(member)
                     || verdict.has_other_data()
                     // Its data may be hours old, and nobody has asked for it.
-                    || member.is_last_resort && member.server.origin == lb_config::Origin::Discovered && self.evidence() == Some(lb_config::Evidence::Claim),
+                    || is_last_resort && member.server.origin == lb_config::Origin::Discovered && self.evidence() == Some(lb_config::Evidence::Claim),
                 is_last_choice: member.circuit.is_tripped()
                     || member.server.is_leaving
+                    || member.is_demoted()
                     || matches!(
                         verdict.reason,
                         Reason::Follows(Link::Disconnected | Link::OtherSite)
                     ),
-                backup: member.server.backup || member.is_last_resort || verdict.is_provisional,
+                backup: member.server.backup || is_last_resort || verdict.is_provisional,
                 rejects_clients: member.suspicion.rejects_clients(),
                 awaits_election: self.leadership.awaits_election,
                 suspect_leader: verdict.is_in_doubt,
+                is_read_only_leader: self.is_read_only_leader(member),
             }
         });
         candidates.collect()
+    }
+
+    /// Returns true for the last leader if it answers without a role, and has no successor. A member
+    /// of a group, which has an identity, may instead be cut off from a new leader.
+    fn is_read_only_leader(&self, member: &Member) -> bool {
+        member.verdict.is_in_doubt
+            && self.evidence() == Some(lb_config::Evidence::Claim)
+            && self.record.cluster.is_none()
+            && member
+                .present_role()
+                .is_some_and(|it| it.role == Role::Unknown)
+            && member
+                .last_check
+                .as_ref()
+                .is_some_and(|(it, _)| it.outcome == Outcome::UnexpectedContent)
+            && member.usability_in(Phase::UP) == route::Usability::Up
+    }
+
+    /// Returns true if a server fails its check, but shows that it runs as a replica. Patroni then
+    /// reports a position, and MySQL with stopped replication names its source.
+    pub(crate) fn only_lags(&self, member: &Member) -> bool {
+        let report = member.present_role().filter(|it| it.role == Role::Unknown);
+        report.is_some_and(|report| match self.evidence() {
+            Some(lb_config::Evidence::Lock) => report.position.is_some(),
+            Some(lb_config::Evidence::Claim) => {
+                report.leader.is_some() && report.leader != report.node_id
+            }
+            _ => false,
+        })
     }
 
     /// Returns true for a former leader that has been replaced, and has not followed its successor yet.

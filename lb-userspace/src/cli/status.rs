@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 
 use lb_api::{
-    CheckStatus, Concern, DrainingStatus, MissingConnections, PeerStatus, PoolStatus, ServerState,
-    ServerStatus, ServiceStatus, Status, Urgency, path, printable,
+    CheckStatus, Concern, DrainingStatus, FateStatus, MissingConnections, PeerStatus, PoolStatus,
+    ServerState, ServerStatus, ServiceStatus, Status, Urgency, path, printable,
 };
 
 use super::color::Severity;
@@ -54,6 +54,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         pools,
         draining,
         moving: _,
+        fates,
         overrides,
         log_trouble,
         reload_error: _,
@@ -127,6 +128,10 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         writeln!(out)?;
         print_pool(pool, concerns, out)?;
     }
+    if !fates.is_empty() {
+        writeln!(out)?;
+        print_fates(fates, out)?;
+    }
     if !draining.is_empty() {
         writeln!(out)?;
         print_draining(draining, out)?;
@@ -185,6 +190,19 @@ fn print_peer(peer: &PeerStatus, out: &mut dyn Write) -> io::Result<()> {
         writeln!(out, "  {connections} would not: {}", printable(reason))?;
     }
     Ok(())
+}
+
+/// Prints the servers that have connections and get no new ones.
+fn print_fates(fates: &[FateStatus], out: &mut dyn Write) -> io::Result<()> {
+    writeln!(out, "open connections")?;
+    Table::new(fates)
+        .left("SERVICE", |target| target.service.to_string())
+        .left("SERVER", |target| target.server.to_string())
+        .right("OPEN", |target| target.connections.to_string())
+        .right("ROW", |target| target.row.to_string())
+        .left("CAUSE", |target| printable(&target.cause))
+        .left("CONNECTIONS", |target| printable(&target.fate))
+        .print(out)
 }
 
 /// Prints the servers with connections that will be reset.

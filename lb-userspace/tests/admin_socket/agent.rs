@@ -260,6 +260,7 @@ pub fn status() -> Status {
         }],
         draining: vec![],
         moving: vec![],
+        fates: vec![],
         overrides: vec![],
         log_trouble: None,
         reload_error: None,

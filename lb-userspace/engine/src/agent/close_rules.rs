@@ -6,15 +6,16 @@ use std::time::Instant;
 
 use lb_api::BusySessions;
 use lb_common::tables::target::TargetId;
-use lb_config::{QuietTime, Service};
+use lb_config::{Mode, QuietTime, Service};
 
 use super::explain::why_unused;
 use crate::action::{Action, Notice};
-use crate::agent::{Agent, COMMAND_WAIT};
-use crate::event::Role;
+use crate::agent::Agent;
+use crate::durations::COMMAND_WAIT;
+use crate::fate::{Closing, Row};
 use crate::pool::Pool;
 use crate::pool::member::Member;
-use crate::pool::route::{RouteCandidate, Usability};
+use crate::pool::route::RouteCandidate;
 use crate::sessions::{CloseRule, Question};
 
 /// The state of [`Agent::update_close_rules`].
@@ -30,9 +31,18 @@ impl Agent {
     /// Adds an action if the targets or their rules have changed.
     pub(super) fn update_close_rules(&mut self, now: Instant, actions: &mut Vec<Action>) {
         let rules = self.draining.ending().filter_map(|(id, deadline)| {
-            let rule = self.close_rule(id, deadline)?;
-            let can_stay = deadline.is_none() && self.gives_right_answers(id);
-            Some((id, if can_stay { rule.unhurried() } else { rule }))
+            let fate = self.draining.fate(id)?;
+            let rule = match fate.closing {
+                Closing::AllButWork => {
+                    CloseRule::unfit(self.quiet_time(id)?, self.question(id).ok())?
+                }
+                Closing::Quiet => CloseRule::stale(self.quiet_time(id)?, self.question(id).ok())?,
+                Closing::Idle if fate.row == Row::Unsuited && deadline.is_none() => {
+                    self.close_rule(id, None)?.unhurried()
+                }
+                Closing::Idle => self.close_rule(id, deadline)?,
+            };
+            Some((id, rule))
         });
         let mut rules: BTreeMap<_, _> = rules.collect();
         let state = &mut self.close_rules;
@@ -59,15 +69,13 @@ impl Agent {
         CloseRule::new(self.quiet_time(id)?, self.question(id).ok(), deadline)
     }
 
-    /// Returns true if the server of a target works and has current data, so only its load is a reason
-    /// to move its readers.
-    fn gives_right_answers(&self, id: TargetId) -> bool {
-        self.server_of_target(id).is_some_and(|(.., it)| {
-            it.usability == Usability::Up
-                && it.role != Role::Unknown
-                && !it.is_outdated
-                && !it.is_last_choice
-        })
+    /// Returns true if the server of a target is asked for its work, and the other connections can be
+    /// closed one by one. That needs the server's replies.
+    pub(super) fn reports_work(&self, id: TargetId) -> bool {
+        let target = self.installed.targets.get(&id);
+        target.is_some_and(|it| !matches!(it.mode, Mode::Dsr | Mode::Ipip))
+            && self.quiet_time(id) != Some(QuietTime::Off)
+            && self.question(id).is_ok()
     }
 
     /// Returns the event for a move. Without it, nobody could tell why a session has ended.
@@ -81,7 +89,10 @@ impl Agent {
         })
     }
 
-    fn server_of_target(&self, id: TargetId) -> Option<(&Service, &Pool, &Member, RouteCandidate)> {
+    pub(super) fn server_of_target(
+        &self,
+        id: TargetId,
+    ) -> Option<(&Service, &Pool, &Member, RouteCandidate)> {
         let target = self.installed.targets.get(&id)?;
         let (service, pool) = self.service_of_target(target)?;
         let candidates = pool.candidates_with(|member| member.passes_test_of(service));

@@ -9,93 +9,12 @@ use std::time::{Duration, Instant};
 
 use lb_common::tables::target::TargetId;
 
+use crate::fate::{Deadline, DrainPolicy, Fate};
+
 /// A target ID is free after this many consecutive sweeps of the connection tables have found no
 /// connection to the target. One sweep is not enough, because it may have begun while the target
 /// still got new connections.
 const EMPTY_SWEEPS: u8 = 2;
-
-/// What happens to the connections of a target that gets no new ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DrainPolicy {
-    /// They stay open.
-    Keep,
-    /// They stay open for `grace`, because the server may recover. A drain follows.
-    Move {
-        /// Time until the drain starts.
-        grace: Duration,
-        /// Length of the drain. `None`: it has no deadline, so only idle connections end.
-        drain: Option<Duration>,
-    },
-    /// They may finish until the deadline. Those that are still open then are reset.
-    Drain(Deadline),
-    /// They are reset now.
-    Reset,
-}
-
-impl DrainPolicy {
-    /// Returns the policy for two reasons at once: the connections end as soon as either asks for it.
-    pub fn and(self, other: Self) -> Self {
-        match (self, other) {
-            (Self::Reset, _) | (_, Self::Reset) => Self::Reset,
-            (Self::Keep, policy) | (policy, Self::Keep) => policy,
-            (Self::Drain(first), Self::Drain(second)) => Self::Drain(first.earliest(second)),
-            (Self::Drain(deadline), Self::Move { grace, drain })
-            | (Self::Move { grace, drain }, Self::Drain(deadline)) => {
-                let timeout = drain.map(|drain| grace + drain);
-                Self::Drain(deadline.earliest(Deadline { timeout, at: None }))
-            }
-            (Self::Move { grace, drain }, Self::Move { grace: g, drain: d }) => {
-                let ends = [drain.map(|drain| grace + drain), d.map(|d| g + d)];
-                Self::Move {
-                    grace: grace.min(g),
-                    drain: ends
-                        .into_iter()
-                        .flatten()
-                        .min()
-                        .map(|end| end - grace.min(g)),
-                }
-            }
-        }
-    }
-}
-
-/// End of a drain. If it has both a timeout and an instant, the earlier one counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Deadline {
-    timeout: Option<Duration>,
-    at: Option<Instant>,
-}
-
-impl Deadline {
-    /// Returns a deadline whose `timeout` starts when it is first applied to a target.
-    pub const fn after(timeout: Duration) -> Self {
-        Self {
-            timeout: Some(timeout),
-            at: None,
-        }
-    }
-
-    /// Returns the deadline of an operator's command.
-    pub const fn at(instant: Instant) -> Self {
-        Self {
-            timeout: None,
-            at: Some(instant),
-        }
-    }
-
-    /// Postpones the deadline of an operator's command to `earliest`, if it is before that.
-    pub fn postpone_command(self, earliest: Instant) -> Self {
-        let at = self.at.map(|at| at.max(earliest));
-        Self { at, ..self }
-    }
-
-    fn earliest(self, other: Self) -> Self {
-        Self {
-            timeout: self.timeout.into_iter().chain(other.timeout).min(),
-            at: self.at.into_iter().chain(other.at).min(),
-        }
-    }
-}
 
 /// State of one target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -105,6 +24,8 @@ struct DrainState {
     /// True if the target may have received connections since its last reset: it has been in a
     /// slot, or another balancer has reported connections to it.
     may_have_connections: bool,
+    /// The last decision, while it gets no new connections and has not been reset.
+    fate: Option<Fate>,
     /// When the grace time of [`DrainPolicy::Move`] has begun.
     grace_start: Option<Instant>,
     /// When the timeout of the [`Deadline`] has begun.
@@ -123,6 +44,8 @@ pub struct Draining {
     states: BTreeMap<TargetId, DrainState>,
     /// Next deadline of a drain, or end of a grace time.
     next_reset: Option<Instant>,
+    /// The targets outside of the slots that had connections at the last count.
+    occupied: Vec<TargetId>,
 }
 
 impl Draining {
@@ -152,7 +75,7 @@ impl Draining {
         &mut self,
         now: Instant,
         serving: &BTreeSet<TargetId>,
-        policy: impl Fn(TargetId) -> DrainPolicy,
+        decide: impl Fn(TargetId) -> Fate,
     ) -> BTreeSet<TargetId> {
         let serving_state = |connections| DrainState {
             in_slots: true,
@@ -178,8 +101,15 @@ impl Draining {
             if !state.may_have_connections {
                 continue;
             }
-            let grace_start = state.grace_start.take().unwrap_or(now);
-            let mut policy = policy(id);
+            let fate = decide(id);
+            let mut policy = fate.policy;
+            // An hour of lag must not count as the time for which a new failure has lasted.
+            let previous = state.fate.replace(fate).and_then(|it| it.policy.grace());
+            let grace_start = state
+                .grace_start
+                .take()
+                .filter(|_| previous == policy.grace());
+            let grace_start = grace_start.unwrap_or(now);
             if let DrainPolicy::Move { grace, drain } = policy {
                 state.grace_start = Some(grace_start);
                 match (grace_start + grace, drain) {
@@ -204,7 +134,7 @@ impl Draining {
             };
             if is_due {
                 state.may_have_connections = false;
-                state.grace_start = None;
+                (state.fate, state.grace_start) = (None, None);
                 (state.timeout_start, state.reset_at) = (None, None);
                 resets.insert(id);
             }
@@ -238,11 +168,13 @@ impl Draining {
     /// free.
     pub fn record_connection_counts(&mut self, counts: &BTreeMap<TargetId, u64>) -> bool {
         let mut has_free_ids = false;
+        self.occupied.clear();
         for (id, state) in &mut self.states {
             state.connections = counts.get(id).copied().unwrap_or(0);
             if state.in_slots {
                 continue;
             }
+            self.occupied.extend((state.connections > 0).then_some(id));
             state.empty_sweeps = match state.connections {
                 0 => state.empty_sweeps.saturating_add(1),
                 _ => 0,
@@ -279,6 +211,18 @@ impl Draining {
         states.map(|(&id, state)| (id, state.reset_at))
     }
 
+    /// Returns the fate of a target's connections, unless the target serves or has been reset.
+    pub fn fate(&self, id: TargetId) -> Option<Fate> {
+        self.states.get(&id)?.fate
+    }
+
+    /// Returns the targets that have connections and get no new ones.
+    pub fn fates(&self) -> impl Iterator<Item = (TargetId, Fate)> {
+        self.occupied
+            .iter()
+            .filter_map(|&id| Some((id, self.fate(id)?)))
+    }
+
     /// Returns the connection count of a target.
     pub fn connections(&self, id: TargetId) -> u64 {
         self.states.get(&id).map_or(0, |state| state.connections)
@@ -293,6 +237,19 @@ mod tests {
     const TIME: Duration = Duration::from_secs(30);
     const DRAIN: DrainPolicy = DrainPolicy::Drain(Deadline::after(TIME));
 
+    impl Draining {
+        fn apply(
+            &mut self,
+            now: Instant,
+            serving: &BTreeSet<TargetId>,
+            policy: impl Fn(TargetId) -> DrainPolicy,
+        ) -> BTreeSet<TargetId> {
+            self.update(now, serving, |id| {
+                Fate::new(crate::fate::Row::Other, policy(id))
+            })
+        }
+    }
+
     fn ids(ids: &[TargetId]) -> BTreeSet<TargetId> {
         ids.iter().copied().collect()
     }
@@ -300,7 +257,7 @@ mod tests {
     fn serving_a(now: Instant) -> Draining {
         let mut draining = Draining::default();
         assert_eq!(
-            draining.update(now, &ids(&[A]), |_| DrainPolicy::Reset),
+            draining.apply(now, &ids(&[A]), |_| DrainPolicy::Reset),
             ids(&[])
         );
         draining
@@ -311,11 +268,11 @@ mod tests {
         let now = Instant::now();
         let mut draining = serving_a(now);
         assert_eq!(
-            draining.update(now, &ids(&[]), |_| DrainPolicy::Reset),
+            draining.apply(now, &ids(&[]), |_| DrainPolicy::Reset),
             ids(&[A])
         );
         assert_eq!(
-            draining.update(now, &ids(&[]), |_| DrainPolicy::Reset),
+            draining.apply(now, &ids(&[]), |_| DrainPolicy::Reset),
             ids(&[])
         );
     }
@@ -324,10 +281,10 @@ mod tests {
     fn connections_are_reset_again_when_a_target_leaves_the_slots_again() {
         let now = Instant::now();
         let mut draining = serving_a(now);
-        draining.update(now, &ids(&[]), |_| DrainPolicy::Reset);
-        draining.update(now, &ids(&[A]), |_| DrainPolicy::Reset);
+        draining.apply(now, &ids(&[]), |_| DrainPolicy::Reset);
+        draining.apply(now, &ids(&[A]), |_| DrainPolicy::Reset);
         assert_eq!(
-            draining.update(now, &ids(&[]), |_| DrainPolicy::Reset),
+            draining.apply(now, &ids(&[]), |_| DrainPolicy::Reset),
             ids(&[A])
         );
     }
@@ -336,24 +293,24 @@ mod tests {
     fn draining_connections_are_reset_at_the_deadline_and_not_before() {
         let now = Instant::now();
         let mut draining = serving_a(now);
-        assert_eq!(draining.update(now, &ids(&[]), |_| DRAIN), ids(&[]));
+        assert_eq!(draining.apply(now, &ids(&[]), |_| DRAIN), ids(&[]));
         let before = now + TIME - Duration::from_nanos(1);
-        assert_eq!(draining.update(before, &ids(&[]), |_| DRAIN), ids(&[]));
-        assert_eq!(draining.update(now + TIME, &ids(&[]), |_| DRAIN), ids(&[A]));
+        assert_eq!(draining.apply(before, &ids(&[]), |_| DRAIN), ids(&[]));
+        assert_eq!(draining.apply(now + TIME, &ids(&[]), |_| DRAIN), ids(&[A]));
     }
 
     #[test]
     fn a_changed_deadline_counts_from_the_start_of_the_drain() {
         let now = Instant::now();
         let mut draining = serving_a(now);
-        draining.update(now, &ids(&[]), |_| DRAIN);
+        draining.apply(now, &ids(&[]), |_| DRAIN);
         assert!(draining.deadlines().eq([(A, now + TIME)]));
         let sooner = |_| DrainPolicy::Drain(Deadline::after(TIME / 3));
         let later = now + TIME / 6;
-        assert_eq!(draining.update(later, &ids(&[]), sooner), ids(&[]));
+        assert_eq!(draining.apply(later, &ids(&[]), sooner), ids(&[]));
         assert!(draining.deadlines().eq([(A, now + TIME / 3)]));
         let at_once = |_| DrainPolicy::Drain(Deadline::at(later));
-        assert_eq!(draining.update(later, &ids(&[]), at_once), ids(&[A]));
+        assert_eq!(draining.apply(later, &ids(&[]), at_once), ids(&[A]));
         assert_eq!(draining.deadlines().count(), 0);
     }
 
@@ -362,7 +319,7 @@ mod tests {
         let mut draining = serving_a(start);
         (0..100).find(|&second| {
             let now = start + Duration::from_secs(second);
-            draining.update(now, &ids(&[]), |_| policy) == ids(&[A])
+            draining.apply(now, &ids(&[]), |_| policy) == ids(&[A])
         })
     }
 
@@ -403,9 +360,9 @@ mod tests {
     fn a_drain_ends_when_the_target_serves_again() {
         let now = Instant::now();
         let mut draining = serving_a(now);
-        draining.update(now, &ids(&[]), |_| DRAIN);
-        draining.update(now + TIME / 2, &ids(&[A]), |_| DRAIN);
-        assert_eq!(draining.update(now + TIME, &ids(&[]), |_| DRAIN), ids(&[]));
+        draining.apply(now, &ids(&[]), |_| DRAIN);
+        draining.apply(now + TIME / 2, &ids(&[A]), |_| DRAIN);
+        assert_eq!(draining.apply(now + TIME, &ids(&[]), |_| DRAIN), ids(&[]));
     }
 
     #[test]
@@ -413,11 +370,11 @@ mod tests {
         let now = Instant::now();
         let mut draining = serving_a(now);
         assert_eq!(
-            draining.update(now, &ids(&[]), |_| DrainPolicy::Keep),
+            draining.apply(now, &ids(&[]), |_| DrainPolicy::Keep),
             ids(&[])
         );
         assert_eq!(
-            draining.update(now, &ids(&[]), |_| DrainPolicy::Reset),
+            draining.apply(now, &ids(&[]), |_| DrainPolicy::Reset),
             ids(&[A])
         );
     }
@@ -427,7 +384,7 @@ mod tests {
         let mut draining = Draining::default();
         draining.adopt([A].into_iter());
         assert_eq!(
-            draining.update(Instant::now(), &ids(&[]), |_| DrainPolicy::Reset),
+            draining.apply(Instant::now(), &ids(&[]), |_| DrainPolicy::Reset),
             ids(&[A])
         );
     }
@@ -436,7 +393,7 @@ mod tests {
     fn an_id_is_free_after_two_sweeps_in_a_row_without_its_flows() {
         let now = Instant::now();
         let mut draining = serving_a(now);
-        draining.update(now, &ids(&[]), |_| DrainPolicy::Keep);
+        draining.apply(now, &ids(&[]), |_| DrainPolicy::Keep);
         assert!(!draining.record_connection_counts(&BTreeMap::new()));
         assert!(!draining.record_connection_counts(&BTreeMap::from([(A, 1)])));
         assert!(!draining.record_connection_counts(&BTreeMap::new()));
@@ -453,7 +410,7 @@ mod tests {
         for _ in 0..EMPTY_SWEEPS {
             assert!(!draining.record_connection_counts(&BTreeMap::new()));
         }
-        draining.update(now, &ids(&[]), |_| DrainPolicy::Keep);
+        draining.apply(now, &ids(&[]), |_| DrainPolicy::Keep);
         assert_eq!(draining.free_ids().next(), None);
     }
 }

@@ -1,13 +1,15 @@
 //! Explains the state of a server and which connections it gets, for `lb explain`.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Instant;
 
 use lb_api::Explanation;
-use lb_config::{Algorithm, Route, Service};
+use lb_config::{Algorithm, Route, Service, ServiceName};
 
 use crate::agent::Agent;
 use crate::event::{CheckReport, Role};
+use crate::fate::Fate;
 use crate::pool::Pool;
 use crate::pool::member::{LEAVING, Member};
 use crate::pool::route::{RouteCandidate, Usability};
@@ -26,11 +28,19 @@ pub struct Explainer<'a> {
     /// Services of the pool, each with the sorted addresses of the servers that get its new
     /// connections.
     services: Vec<(&'a Service, Vec<SocketAddr>)>,
+    /// The fates of open connections, by service and server.
+    fates: BTreeMap<(ServiceName, SocketAddr), Fate>,
 }
 
 impl<'a> Explainer<'a> {
     /// Collects the data. `services` are the services of the pool.
     pub fn new(agent: &'a Agent, pool: &'a Pool, services: &[&'a Service], now: Instant) -> Self {
+        let fates = agent.draining.fates().filter_map(|(id, fate)| {
+            let target = agent.installed.targets.get(&id)?;
+            let service = services.iter().find(|it| it.listen == target.listen)?;
+            Some(((service.name.without_address(), target.server), fate))
+        });
+        let fates = fates.collect();
         let services = services
             .iter()
             .filter(|service| !service.name.has_address());
@@ -47,6 +57,7 @@ impl<'a> Explainer<'a> {
             now,
             candidates: pool.route_candidates(),
             services: services.collect(),
+            fates,
         }
     }
 
@@ -61,7 +72,15 @@ impl<'a> Explainer<'a> {
         if let Some(candidate) = self.candidates.get(index) {
             let services = self.services.iter();
             let service_reasons = services.map(|(service, serving)| {
-                let text = explain_service(self.agent, service, serving, (member, candidate));
+                let mut text = explain_service(self.agent, service, serving, (member, candidate));
+                let key = (
+                    service.name.clone(),
+                    service.server_address(candidate.server),
+                );
+                if let Some(fate) = self.fates.get(&key) {
+                    let (row, cause) = (fate.row as u8, fate.row.cause());
+                    text += &format!("; open ones {} (row {row}: it {cause})", fate.describe());
+                }
                 Explanation::Service(service.name.clone(), text)
             });
             reasons.extend(service_reasons);
@@ -273,6 +292,7 @@ pub(super) fn why_unused(
         }
         (Usability::Up, _) if candidate.is_outdated => "its lag is too large or unknown",
         (Usability::Up, _) if member.server.is_leaving => LEAVING,
+        (Usability::Up, _) if member.is_demoted() => "it is only a last resort",
         (Usability::Up, _) if candidate.is_last_choice => "its circuit is open",
         (Usability::Up, _) if service.algorithm == Algorithm::First && has_servers => {
             "the service uses one server at a time, and another one is in use"

@@ -113,6 +113,7 @@ impl Agent {
         let selected = self.first_servers.last_selected.get(&id);
         is_agreed(service)
             && !service.failback
+            && selected.is_none_or(|&at| member.last_demoted < Some(at))
             && (member.state_changes == 0 || selected.is_none_or(|&at| member.state_since <= at))
     }
 

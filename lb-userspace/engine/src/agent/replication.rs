@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::Agent;
 use crate::agent::drain_policy::ResetCause;
-use crate::agent::draining::DrainPolicy;
+use crate::fate::DrainPolicy;
 use crate::pool::Pool;
 use crate::tables::installed::TargetEntry;
 
@@ -120,7 +120,7 @@ impl Agent {
         if is_serving {
             return Ok(());
         }
-        match self.drain_policy(id) {
+        match (self.fate(id).policy, self.reset_cause(id)) {
             (DrainPolicy::Reset, ResetCause::ServerDown) => {
                 Err("the server is DOWN for the other balancer")
             }

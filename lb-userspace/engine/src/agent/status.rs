@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use lb_api::{
-    CheckCause, CheckStatus, DrainingStatus, MovingStatus, PoolStatus, Role, ServerState,
-    ServerStatus, ServiceState, ServiceStatus, Status, TargetStatus,
+    CheckCause, CheckStatus, DrainingStatus, FateStatus, MovingStatus, PoolStatus, Role,
+    ServerState, ServerStatus, ServiceState, ServiceStatus, Status, TargetStatus,
 };
 use lb_config::{Host, HostServers, PoolName, Service};
 
@@ -88,6 +88,7 @@ impl Agent {
                 .collect(),
             draining: self.draining(now),
             moving: self.moving(),
+            fates: self.fates(),
             // The shell sets the other fields.
             ..Status::default()
         }
@@ -119,6 +120,24 @@ impl Agent {
             })
         });
         draining.collect()
+    }
+
+    fn fates(&self) -> Vec<FateStatus> {
+        let fates = self.draining.fates().filter_map(|(id, fate)| {
+            let target = self.installed.targets.get(&id)?;
+            let service = self.listeners.get(&target.listen).cloned();
+            let server = self.target_names(id).map(|(_, server)| server.clone());
+            Some(FateStatus {
+                id: id.0,
+                service: service.unwrap_or_else(|| target.listen.to_string().into()),
+                server: server.unwrap_or_else(|| target.server.to_string().into()),
+                connections: self.draining.connections(id),
+                row: fate.row as u32,
+                cause: fate.row.cause().to_owned(),
+                fate: fate.describe(),
+            })
+        });
+        fates.collect()
     }
 
     /// Returns the targets whose connections stay until they are idle.

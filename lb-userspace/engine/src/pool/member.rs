@@ -7,8 +7,10 @@ use lb_api::ServerState;
 use lb_config::{AdminState, InitState, PoolName, ReplicaTest, Server, Service};
 
 use crate::action::{Action, CheckInterval};
+use crate::durations::FAILURE_TIME;
 use crate::event::{CheckReport, Outcome, Role, RoleReport};
-use crate::pool::suspicion::{Failure, Suspicion};
+use crate::fate::Row;
+use crate::pool::suspicion::{Suspicion, row_of_failure};
 use crate::server::agent_check::{AgentCheckState, OperationalState};
 use crate::server::circuit::Circuit;
 use crate::server::health::{Evidence, Phase};
@@ -65,12 +67,12 @@ pub struct Member {
     pub(crate) is_left_behind: bool,
     /// What its cluster allows for it.
     pub(crate) verdict: Verdict,
-    /// True if its last passed check has only met `last_resort`.
-    pub(crate) is_last_resort: bool,
-    /// Since when its host has answered each check, if only with a refusal.
-    pub(crate) reachable_since: Option<Instant>,
+    /// Since when its passed checks have only met `last_resort`.
+    pub(crate) last_resort_since: Option<Instant>,
+    /// The last check at which it [was demoted](Self::is_demoted).
+    pub(crate) last_demoted: Option<Instant>,
     /// What its last failed check has shown.
-    pub(crate) failure: Failure,
+    pub(crate) failure: Row,
     /// The later of two times: the end of the last check that had a result, and the last time that
     /// the pool's configuration was applied.
     pub(crate) last_checked: Instant,
@@ -125,9 +127,9 @@ impl Member {
             company: Company::default(),
             is_left_behind: false,
             verdict: Verdict::NONE,
-            is_last_resort: false,
-            reachable_since: None,
-            failure: Failure::Gone,
+            last_resort_since: None,
+            last_demoted: None,
+            failure: Row::Refuses,
             last_checked: now,
             failed_checks: 0,
             first_check_error: None,
@@ -201,8 +203,8 @@ impl Member {
     }
 
     /// Returns what its checks show, if they alone make it DOWN.
-    pub(crate) fn sole_failure(&self) -> Option<Failure> {
-        let is_wanted = self.admin() == AdminState::Ready
+    pub(crate) fn sole_failure(&self) -> Option<Row> {
+        let is_wanted = self.admin() != AdminState::Maint
             && self.agent_check.operating == OperationalState::Up
             && (matches!(self.verdict.usability, Usability::Up | Usability::Unchecked)
                 || self.verdict.reason == Reason::Minority
@@ -227,6 +229,7 @@ impl Member {
             None => false,
         };
         is_steady
+            && !may_demote(report)
             && self.last_check.as_ref().is_some_and(is_repeated)
             && !self.is_overdue
             && !self.circuit.is_tripped()
@@ -235,10 +238,25 @@ impl Member {
                 .is_none_or(|received| received <= report.began)
     }
 
+    /// Stores whether a passed check has only met `last_resort`.
+    pub(crate) fn record_last_resort(&mut self, now: Instant, report: &CheckReport) {
+        let since = self.last_resort_since.unwrap_or(now);
+        self.last_resort_since = (report.outcome == Outcome::LastResort).then_some(since);
+        if may_demote(report) && now >= since + FAILURE_TIME {
+            self.last_demoted = Some(now);
+        }
+    }
+
+    /// Returns true if a server without a role has been a last resort for so long that another server
+    /// should get its writes. The lock of a backup desyncs a Galera node for a shorter time.
+    pub(crate) fn is_demoted(&self) -> bool {
+        self.last_resort_since.is_some() && self.last_demoted >= self.last_resort_since
+    }
+
     /// Counts a failed check, and stores what it shows.
     pub(crate) fn count_failed_check(&mut self, now: Instant, report: &CheckReport) {
         self.failed_checks += 1;
-        self.failure = Failure::of(report);
+        self.failure = row_of_failure(report);
         let first = || (report.clone(), now);
         self.first_failed_check.get_or_insert_with(first);
     }
@@ -266,24 +284,29 @@ impl Member {
             .is_some_and(|answer| answer.age == Age::Assumed)
     }
 
-    /// Returns true if its open connections may still work, even if it is DOWN. With a lock, a daemon
-    /// answers for the server, and reports no role while it starts. But the position of a running leader
-    /// never falls.
-    pub(crate) fn may_serve(&self, has_lock: bool, leader_position: Option<u64>) -> bool {
+    /// Returns true if its open connections may still work, even if it is DOWN. Only an elected
+    /// leader steps down by reporting no role: Patroni has none while it starts, and MySQL while it is
+    /// read-only. But the position of a running leader never falls.
+    pub(crate) fn may_serve(&self, is_elected: bool, leader_position: Option<u64>) -> bool {
         let has_denied = self.present_role().is_some_and(|report| match report.role {
             Role::Leader => false,
             Role::Replica => true,
             Role::Unknown => {
-                !has_lock || report.position.is_some() && report.position < leader_position
+                is_elected || report.position.is_some() && report.position < leader_position
             }
         });
-        !matches!(self.phase, Phase::Down { .. }) || self.failure != Failure::Gone && !has_denied
+        !matches!(self.phase, Phase::Down { .. }) || self.failure != Row::Refuses && !has_denied
     }
 
     /// Returns what the server may be used for.
     pub fn usability(&self) -> Usability {
+        self.usability_in(self.phase)
+    }
+
+    /// Returns what the server could be used for with this health.
+    pub(crate) fn usability_in(&self, phase: Phase) -> Usability {
         let in_cluster = self.verdict.usability;
-        match (self.phase, &self.agent_check.operating, self.admin()) {
+        match (phase, &self.agent_check.operating, self.admin()) {
             _ if in_cluster == Usability::Down => Usability::Down,
             (Phase::Down { .. }, ..) | (_, OperationalState::Down(_), _) => Usability::Down,
             (_, _, AdminState::Maint) => Usability::Maint,
@@ -378,4 +401,8 @@ impl Member {
             (None, OperationalState::Up) => ("", String::new()),
         }
     }
+}
+
+fn may_demote(report: &CheckReport) -> bool {
+    report.outcome == Outcome::LastResort && report.role.is_none()
 }

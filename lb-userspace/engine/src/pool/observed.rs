@@ -12,30 +12,12 @@ use crate::action::Action;
 use crate::event::{
     CheckReport, ClientFailure, Outcome, Role, RoleReport, SentinelLeader, WatchReport,
 };
-use crate::pool::suspicion::{Suspicion, WATCHED_LEADER_GRACE};
+use crate::pool::suspicion::{Suspicion, WATCHED_LEADER_GRACE, row_of_failure};
 use crate::server::agent_check::AgentReport;
 use crate::server::health::Phase;
 use crate::server::slow_start::SlowStart;
 
 impl Pool {
-    /// If no other server was reachable either, the network has failed, and the sessions outlive that.
-    fn record_reachability(&mut self, now: Instant, index: usize, report: &CheckReport) {
-        let is_unreachable = matches!(
-            report.outcome,
-            Outcome::ConnectTimeout | Outcome::ConnectFailed
-        );
-        let since = &mut self.members[index].reachable_since;
-        *since = since.or(Some(now)).filter(|_| !is_unreachable);
-        let was_reachable = |other: &super::member::Member| {
-            other
-                .reachable_since
-                .is_some_and(|since| since <= report.began)
-        };
-        if is_unreachable && self.members.len() > 1 && !self.members.iter().any(was_reachable) {
-            self.members[index].failure = super::suspicion::Failure::Hangs;
-        }
-    }
-
     /// Fast path for a check that repeats the previous result, which is the usual case. If the fast
     /// path does not apply, returns the report, which the caller must pass to
     /// [`Self::record_check`].
@@ -64,7 +46,6 @@ impl Pool {
         }
         if !report.outcome.passed() {
             member.count_failed_check(now, &report);
-            self.record_reachability(now, index, &report);
             self.record_failure(index, &report);
         } else if self.leadership.selected == Some(index) {
             self.leadership.last_led = Some(report.began);
@@ -162,7 +143,7 @@ impl Pool {
         member.check_requested &= !has_answer && member.is_unchecked();
         if passed {
             member.first_failed_check = None;
-            member.is_last_resort = report.outcome == Outcome::LastResort;
+            member.record_last_resort(now, &report);
             // A server that has refused connections has most likely restarted, even if it was back
             // before it became DOWN.
             if member.suspicion.rejects_clients() && member.state() == ServerState::Up {
@@ -172,9 +153,8 @@ impl Pool {
             member.suspicion = Suspicion::default();
         } else if evidence.is_some() {
             member.count_failed_check(now, &report);
-        }
-        if evidence.is_some() {
-            self.record_reachability(now, index, &report);
+        } else if has_answer {
+            member.failure = row_of_failure(&report);
         }
 
         let servers_to_check = self.record_checked_answer(now, index, &report);

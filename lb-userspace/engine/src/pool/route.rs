@@ -28,6 +28,9 @@ pub struct RouteCandidate {
     pub rejects_clients: bool,
     /// True if it was the leader, and there is no proof yet that it has lost this role.
     pub suspect_leader: bool,
+    /// True for a suspect leader that only rejects writes. It has the newest data, so it is the last
+    /// resort for reads, even if it is DOWN.
+    pub is_read_only_leader: bool,
     /// True if its cluster may be electing a leader. A write that it forwards would fail then, and is
     /// better kept in the queue.
     pub awaits_election: bool,
@@ -72,6 +75,7 @@ pub fn select_servers(route: Route, candidates: &[RouteCandidate]) -> Vec<Socket
     let any = |priority| {
         up_servers(&|candidate| !candidate.is_outdated && candidate.priority() == priority)
     };
+    let read_only_leader = candidates.iter().filter(|it| it.is_read_only_leader);
     use Priority::{Backup, LastChoice, Regular};
     match route {
         Route::Leader => leader(),
@@ -88,6 +92,7 @@ pub fn select_servers(route: Route, candidates: &[RouteCandidate]) -> Vec<Socket
             replicas(Backup),
             leader(),
             replicas(LastChoice),
+            read_only_leader.map(|it| it.server).collect(),
         ]),
         Route::Any => first_non_empty([Regular, Backup, LastChoice].map(any)),
     }
@@ -171,6 +176,7 @@ mod tests {
             backup: false,
             rejects_clients: false,
             suspect_leader: false,
+            is_read_only_leader: false,
             awaits_election: false,
         }
     }

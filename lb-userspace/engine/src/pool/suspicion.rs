@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use crate::event::{CheckReport, Outcome};
+use crate::fate::Row;
 
 /// How long a full listen queue does not count towards `fall`. The queue fills up in a storm of
 /// logins, while the open connections work. If the service port stays silent for longer, it is more
@@ -17,28 +18,22 @@ pub const FULL_BACKLOG_GRACE: Duration = Duration::from_secs(60);
 /// each such moment, and `fall` checks would follow within a few `fast_interval`s.
 pub const WATCHED_LEADER_GRACE: Duration = Duration::from_secs(1);
 
-/// What a failed check shows about the open connections of its server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failure {
-    /// The process has ended, or its host cannot be reached.
-    Gone,
-    /// It accepts connections, and does not answer. Or no server of the pool can be reached.
-    Hangs,
-    /// It runs, so they may work. For example, it lags, is a donor, or is full.
-    Unfit,
-}
-
-impl Failure {
-    pub fn of(report: &CheckReport) -> Self {
-        match report.outcome {
-            Outcome::AnswerTimeout | Outcome::TlsTimeout => Self::Hangs,
-            _ if report.service == Some(Outcome::Connected) => Self::Unfit,
-            Outcome::Refused
-            | Outcome::ConnectFailed
-            | Outcome::ConnectTimeout
-            | Outcome::ServicePortTimeout => Self::Gone,
-            _ => Self::Unfit,
-        }
+/// Returns what a failed check shows about the open connections of its server.
+pub(crate) const fn row_of_failure(report: &CheckReport) -> Row {
+    // Clients use the service port, so its result counts if the check uses another port.
+    let outcome = match report.service {
+        Some(Outcome::NotChecked) | None => report.outcome,
+        Some(Outcome::Connected) if report.outcome.is_rejection() => report.outcome,
+        Some(outcome) => outcome,
+    };
+    match outcome {
+        Outcome::Refused => Row::Refuses,
+        // A full ZooKeeper closes new connections without a word.
+        Outcome::Closed => Row::TurnsAway,
+        Outcome::ConnectFailed => Row::Silent,
+        _ if outcome.is_rejection() => Row::TurnsAway,
+        _ if outcome.is_timeout() => Row::Silent,
+        _ => Row::Unfit,
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use lb_config::{PoolName, QuietTime, SessionState};
 
 use super::{SessionAnswer, SessionList, Silence};
+use crate::durations::STALE_SILENCE;
 
 /// The silence before an idle session is closed. A pool that has just tested a connection is about to
 /// use it.
@@ -33,6 +34,8 @@ pub struct CloseRule {
     pub timer: Timer,
     /// The silence before an idle session is closed.
     idle_silence: Duration,
+    /// True if only the work that the server reports stays.
+    spares_only_work: bool,
 }
 
 /// The server that is asked which sessions are idle.
@@ -72,7 +75,30 @@ impl CloseRule {
         (question.is_some() || timer != Timer::Off).then_some(Self {
             question,
             timer,
-            idle_silence: IDLE_SILENCE,
+            idle_silence: match timer {
+                Timer::After(time) => time,
+                Timer::Off | Timer::Before(_) => IDLE_SILENCE,
+            },
+            spares_only_work: false,
+        })
+    }
+
+    /// Returns the rule for a server that lags.
+    pub(crate) fn stale(quiet_time: QuietTime, question: Option<Question>) -> Option<Self> {
+        match quiet_time {
+            QuietTime::Auto => Some(Self {
+                idle_silence: IDLE_SILENCE,
+                ..Self::new(QuietTime::After(STALE_SILENCE), question, None)?
+            }),
+            _ => Self::new(quiet_time, question, None),
+        }
+    }
+
+    /// Returns the rule for an unfit server, or `None` if the server is not asked.
+    pub(crate) fn unfit(quiet_time: QuietTime, question: Option<Question>) -> Option<Self> {
+        Some(Self {
+            spares_only_work: true,
+            ..Self::new(quiet_time, Some(question?), None)?
         })
     }
 
@@ -108,11 +134,13 @@ impl CloseRule {
             silence.time >= now.saturating_duration_since(list.asked) + CLOCK_MARGIN
         });
         match list.map(|list| self.state_in(list, addresses)) {
-            Some(SessionState::Idle) => match self.timer {
-                Timer::After(time) => silence.time >= time,
-                Timer::Off | Timer::Before(_) => silence.time >= self.idle_silence,
-            },
+            Some(SessionState::Idle) => silence.time >= self.idle_silence,
             None if self.question.is_some() && !has_failed => false,
+            Some(SessionState::Unknown | SessionState::Subscription) | None
+                if self.spares_only_work =>
+            {
+                silence.time >= self.idle_silence
+            }
             Some(SessionState::Unknown) | None => {
                 let needed = self.silence_for_timer(now);
                 silence.is_answered && needed.is_some_and(|time| silence.time >= time)

@@ -166,6 +166,10 @@ impl AgentView {
             }
         }
         let busy = |id| self.busy_sessions.get(&TargetId(id)).cloned();
+        for target in &mut status.fates {
+            target.connections = open(target.id);
+        }
+        status.fates.retain(|target| target.connections > 0);
         for target in &mut status.moving {
             target.connections = open(target.id);
             target.sessions.merge(busy(target.id).unwrap_or_default());

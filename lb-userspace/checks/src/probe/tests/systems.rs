@@ -62,3 +62,61 @@ fn a_loopback_address_of_etcd_is_only_used_if_there_is_no_other() {
     let hosts: Vec<_> = entries.map(|entry| entry.unwrap().address.host()).collect();
     assert_eq!(hosts, ["a", "127.0.0.1"]);
 }
+
+/// A server with one answer, for its leader's path and for queries.
+struct Says(serde_json::Value);
+
+impl crate::probe::interpret::Answers for Says {
+    fn page(&self, path: &str) -> (u16, serde_json::Value) {
+        (if path == "/primary" { 200 } else { 503 }, self.results())
+    }
+
+    fn results(&self) -> serde_json::Value {
+        self.0.clone()
+    }
+}
+
+fn outcome_of(keys: &str, answer: serde_json::Value) -> Outcome {
+    let text = format!(
+        "hook = 'none'
+        pool.p = {{ {keys}, server = '192.0.2.1' }}
+        service.s = {{ listen = '127.0.0.1:1', pool = 'p', route = 'any' }}"
+    );
+    let pool = &Config::parse(&text).unwrap().pools["p"];
+    let interpreter = crate::probe::interpret::Interpreter::new(pool, &pool.servers[0]);
+    interpreter
+        .check(&Says(answer), std::time::Instant::now())
+        .outcome
+}
+
+#[test]
+fn a_leader_of_patroni_fails_while_it_rejects_logins() {
+    for (answer, passes) in [
+        (json!({ "role": "primary", "state": "stopping" }), false),
+        (json!({ "role": "primary", "state": "restarting" }), false),
+        (
+            json!({ "role": "primary", "state": "restarting", "xlog": {} }),
+            true,
+        ),
+        (
+            json!({ "role": "primary", "replication": [{ "state": "stopping" }] }),
+            true,
+        ),
+    ] {
+        assert_eq!(
+            outcome_of("system = 'patroni'", answer.clone()).passed(),
+            passes,
+            "{answer}"
+        );
+    }
+}
+
+#[test]
+fn a_desynced_galera_node_stays_up_with_any_method_of_state_transfer() {
+    let answer =
+        json!({ "wsrep_local_state_comment": "Donor/Desynced", "wsrep_sst_method": "rsync" });
+    assert_eq!(
+        outcome_of("system = 'galera', login.user = 'lb'", answer),
+        Outcome::LastResort
+    );
+}

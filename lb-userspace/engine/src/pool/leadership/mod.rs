@@ -291,7 +291,7 @@ impl Pool {
                 is_overdue: member.is_overdue
                     && member.last_watch_message < Some(member.last_checked),
                 may_serve: member.may_serve(
-                    self.evidence() == Some(Evidence::Lock),
+                    self.evidence() == Some(Evidence::Election),
                     self.leader_position,
                 ),
                 answer: member.answer.as_ref().filter(|_| !member.is_left_behind),

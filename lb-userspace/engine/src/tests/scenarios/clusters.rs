@@ -127,56 +127,6 @@ fn a_replica_on_its_own_timeline_stops_no_writes_and_gets_no_reads() {
     assert_eq!((test.writer(), test.targets(READ)), (Some(1), vec![2]));
 }
 
-/// Checks a server once a second. Returns the second in which `id` is reset.
-fn second_of_reset(
-    test: &mut TestAgent,
-    id: TargetId,
-    number: u8,
-    response: Response,
-) -> Option<u64> {
-    (0..60).find(|_| {
-        let mut event = checked(test.now, number, response);
-        if let (Timeout, Event::Checked { report, .. }) = (response, &mut event) {
-            report.outcome = crate::event::Outcome::AnswerTimeout;
-        }
-        let mut actions = test.handle(event);
-        actions.extend(test.wait(Duration::from_secs(1)));
-        reset_targets(&actions).contains(&id)
-    })
-}
-
-#[test]
-fn a_replica_that_hangs_keeps_its_readers_as_long_as_with_haproxy() {
-    for (response, expected) in [(Timeout, 24..30), (Refused, 0..5)] {
-        let mut config = config_with(Evidence::Lock);
-        (config.services.values_mut()).for_each(|service| service.on_down = None);
-        let mut test = TestAgent::with_leader(config);
-        let id = test.id(READ, 2);
-        let second = second_of_reset(&mut test, id, 2, response).unwrap();
-        assert!(expected.contains(&second), "{response:?}: {second}");
-    }
-}
-
-#[test]
-fn sessions_outlive_a_failure_of_the_network_but_not_of_one_host() {
-    for (numbers, is_reset) in [(1..=3, false), (1..=1, true)] {
-        let mut config = config_with(Evidence::Claim);
-        (config.services.values_mut()).for_each(|service| service.on_down = None);
-        let mut test = TestAgent::with_leader(config);
-        let mut resets = Vec::new();
-        for number in (0..12).flat_map(|_| numbers.clone()) {
-            test.now += INTERVAL;
-            let mut event = checked(test.now, number, Timeout);
-            if let Event::Checked { report, .. } = &mut event {
-                report.outcome = crate::event::Outcome::ConnectTimeout;
-            }
-            resets.extend(reset_targets(&test.handle(event)));
-        }
-        resets.extend(reset_targets(&test.check(2, Replica(Some(5)))));
-        assert_eq!(!resets.is_empty(), is_reset, "{resets:?}");
-    }
-}
-
 #[test]
 fn a_replica_without_an_identity_is_in_no_other_site() {
     let mut test = start(Evidence::Claim);
@@ -184,23 +134,6 @@ fn a_replica_without_an_identity_is_in_no_other_site() {
     test.answer_in("group", 2, Replica(None));
     test.answer(3, Replica(None), |_| ());
     assert_eq!(test.targets(READ), [2, 3]);
-}
-
-#[test]
-fn only_an_answer_without_a_role_shows_that_a_replica_is_cut_off() {
-    for has_report in [true, false] {
-        let mut config = config_with(Evidence::Election);
-        (config.services.values_mut()).for_each(|service| service.on_down = None);
-        let mut test = TestAgent::with_leader(config);
-        let id = test.id(READ, 2);
-        for _ in 0..5 {
-            test.answer(2, NoRole(None), |report| {
-                _ = report.role.take_if(|_| !has_report)
-            });
-        }
-        let actions = test.wait(Duration::from_secs(4));
-        assert_eq!(reset_targets(&actions).contains(&id), has_report);
-    }
 }
 
 #[test]
@@ -222,16 +155,6 @@ fn idle_readers_leave_a_replica_that_receives_nothing() {
     }
     let moving = test.agent.status(test.now).moving;
     assert_eq!(Vec::from_iter(moving.iter().map(|it| it.id)), [id.0]);
-}
-
-#[test]
-fn a_daemon_without_a_role_resets_no_writer_but_a_replica_does() {
-    let mut config = config_with(Evidence::Lock);
-    (config.services.values_mut()).for_each(|service| service.on_down = None);
-    let mut test = TestAgent::with_leader(config);
-    let id = test.id(WRITE, 1);
-    assert_eq!(second_of_reset(&mut test, id, 1, NoRole(None)), None);
-    assert_eq!(second_of_reset(&mut test, id, 1, Replica(Some(5))), Some(0));
 }
 
 /// Returns an agent in which n3 is a backup server, and claims a higher term beside n1.

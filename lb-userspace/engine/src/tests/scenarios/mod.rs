@@ -11,6 +11,7 @@ mod invariants;
 mod leaderless_time;
 mod leadership;
 mod logins;
+mod open_connections;
 mod pauses;
 mod peers;
 mod readers;

@@ -186,7 +186,7 @@ fn with_peers_a_new_agent_waits_for_their_commands_before_it_ends_a_drain() {
         delivery: lb_config::Delivery::default(),
     });
     test_agent = TestAgent::adopting(config, test_agent.agent.installed().clone());
-    let early = wait(&mut test_agent, crate::agent::COMMAND_WAIT - TICK);
+    let early = wait(&mut test_agent, crate::durations::COMMAND_WAIT - TICK);
     assert!(!reset_targets(&early).contains(&leader));
     assert!(reset_targets(&wait(&mut test_agent, TICK)).contains(&leader));
 }

@@ -138,10 +138,8 @@ fn readers_in_steady_use_only_leave_a_server_whose_data_is_old() {
             Action::CloseSessions(rules) => Some(rules),
             _ => None,
         });
-        assert_eq!(
-            Some(&rules.unwrap()[&id]) == test.agent.close_rule(id, None).as_ref(),
-            is_hurried
-        );
+        let hurried = crate::sessions::CloseRule::stale(lb_config::QuietTime::After(SECOND), None);
+        assert_eq!(Some(&rules.unwrap()[&id]) == hurried.as_ref(), is_hurried);
     }
 }
 

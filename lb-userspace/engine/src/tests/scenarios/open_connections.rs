@@ -1,0 +1,152 @@
+//! From the result of a check to the row of the table, and to the end of the connections.
+
+use lb_config::Evidence::{self, Claim, Election, Lock};
+use lb_config::QuietTime;
+
+use super::clusters::config_with;
+use super::*;
+use crate::sessions::CloseRule;
+use crate::{CheckReport, Outcome};
+
+type Fault = (Response, fn(&mut CheckReport));
+
+const UNREACHABLE: Fault = (Timeout, |it| it.outcome = Outcome::ConnectTimeout);
+const FULL: Fault = (Timeout, |it| it.outcome = Outcome::Closed);
+const FROZEN_DAEMON: Fault = (Timeout, |it| it.service = Some(Outcome::Connected));
+const NO_ROLE: Fault = (NoRole(None), |it| it.outcome = Outcome::UnexpectedContent);
+const BEHIND: Fault = (NoRole(None), |it| {
+    it.role.as_mut().unwrap().position = Some(1)
+});
+const STOPPED: Fault = (NoRole(None), |it| {
+    it.role.as_mut().unwrap().leader = Some("n1".into())
+});
+
+fn plain(response: Response) -> Fault {
+    (response, |_| ())
+}
+
+/// Returns an agent with the defaults of a built-in system, without a login.
+fn start(evidence: Evidence) -> TestAgent {
+    let mut config = config_with(evidence);
+    for service in config.services.values_mut() {
+        (service.on_down, service.quiet_time) = (None, QuietTime::Auto);
+    }
+    let read = config.services.get_mut("read").unwrap();
+    (read.route, read.on_change) = (Route::ReplicasFirst, ConnectionAction::MoveIdle);
+    TestAgent::with_leader(config)
+}
+
+impl TestAgent {
+    /// Checks a server once a second.
+    fn suffer(&mut self, number: u8, (response, change): Fault, seconds: u64) -> Vec<Action> {
+        let mut actions = Vec::new();
+        for _ in 0..seconds {
+            actions.extend(self.wait(Duration::from_secs(1)));
+            let mut event = checked(self.now, number, response);
+            if let Event::Checked { report, .. } = &mut event {
+                change(report);
+            }
+            actions.extend(self.handle(event));
+        }
+        actions
+    }
+
+    /// Returns the seconds from the next check until the reset. A server is DOWN after 2 s.
+    fn second_of_reset(&mut self, port: u16, number: u8, fault: Fault) -> Option<u64> {
+        let id = self.id(port, number);
+        (0..60).find(|_| reset_targets(&self.suffer(number, fault, 1)).contains(&id))
+    }
+}
+
+#[test]
+fn the_cause_decides_when_writers_and_readers_are_reset() {
+    let cases = [
+        (Election, NO_ROLE, Some(2), Some(12)),
+        (Lock, plain(Replica(Some(5))), Some(0), None),
+        (Lock, plain(Refused), Some(2), Some(2)),
+        (Election, FULL, None, None),
+        (Lock, UNREACHABLE, None, Some(12)),
+        (Claim, plain(Timeout), None, Some(12)),
+        (Lock, BEHIND, Some(12), None),
+        (Claim, STOPPED, Some(12), None),
+        (Lock, plain(CheckPortRefused), Some(12), Some(12)),
+        (Lock, FROZEN_DAEMON, Some(12), Some(12)),
+        (Lock, NO_ROLE, Some(12), Some(12)),
+        (Claim, NO_ROLE, Some(12), Some(12)),
+    ];
+    for (index, (evidence, fault, writers, readers)) in cases.into_iter().enumerate() {
+        let reset = |port, number| start(evidence).second_of_reset(port, number, fault);
+        assert_eq!(
+            (reset(WRITE, 1), reset(READ, 2)),
+            (writers, readers),
+            "case {index}"
+        );
+    }
+}
+
+#[test]
+fn a_successor_ends_the_wait_for_a_silent_leader() {
+    let mut test = start(Lock);
+    let id = test.id(WRITE, 1);
+    test.suffer(1, UNREACHABLE, 5);
+    assert!(reset_targets(&test.check(2, Leader(Some(6)))).contains(&id));
+}
+
+#[test]
+fn quiet_readers_leave_a_lagging_replica_without_a_login_and_the_status_names_the_row() {
+    let mut test = start(Lock);
+    let id = test.id(READ, 2);
+    let rule = CloseRule::stale(QuietTime::Auto, None).unwrap();
+    let close = Action::CloseSessions([(id, rule)].into());
+    assert!(!test.suffer(2, BEHIND, 22).contains(&close));
+    assert!(test.suffer(2, BEHIND, 1).contains(&close));
+    test.handle(Event::ConnectionsCounted {
+        open: [(id, 1)].into(),
+    });
+    let status = test.agent.status(test.now);
+    assert_eq!((status.fates[0].id, status.fates[0].row), (id.0, 5));
+    let why = explanations(&status.pools[0].servers[1]).concat();
+    assert!(why.contains("(row 5: it only lags)"), "{why}");
+    assert_eq!(
+        test.second_of_reset(READ, 2, UNREACHABLE),
+        Some(10),
+        "a new failure gets its own time"
+    );
+}
+
+#[test]
+fn a_read_only_primary_is_the_last_resort_for_reads_until_it_has_a_successor() {
+    let mut test = start(Claim);
+    test.suffer(1, NO_ROLE, 3);
+    assert_eq!(test.targets(READ), [2, 3]);
+    test.fail(2, Refused);
+    test.fail(3, Refused);
+    assert_eq!((test.writer(), test.targets(READ)), (None, vec![1]));
+    test.suffer(2, plain(Leader(Some(6))), 3);
+    test.fail(2, Refused);
+    assert_eq!(test.targets(READ), [0; 0]);
+}
+
+#[test]
+fn a_desynced_node_keeps_the_writes_for_a_short_time_and_its_writers_then_follow() {
+    const SYNCED: Fault = (Replica(None), |it| it.role = None);
+    const DESYNCED: Fault = (Timeout, |it| it.outcome = Outcome::LastResort);
+    for (afterwards, second) in [(DESYNCED, 19), (SYNCED, 29)] {
+        let mut config = config(&[Service {
+            algorithm: Algorithm::First,
+            failback: false,
+            on_change: ConnectionAction::Move,
+            ..service("write", WRITE, Route::Any)
+        }]);
+        config.pools.get_mut("kv").unwrap().role = None;
+        let mut test = TestAgent::new(config);
+        for number in 1..=3 {
+            test.answer(number, SYNCED.0, SYNCED.1);
+        }
+        test.suffer(1, DESYNCED, 10);
+        assert_eq!(test.writer(), Some(1));
+        test.suffer(1, DESYNCED, 1);
+        assert_eq!(test.writer(), Some(2));
+        assert_eq!(test.second_of_reset(WRITE, 1, afterwards), Some(second));
+    }
+}
