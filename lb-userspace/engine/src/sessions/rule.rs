@@ -214,8 +214,12 @@ mod tests {
             server: "10.0.0.1:5432".parse().unwrap(),
             sees_client: false,
         });
-        let idle_silence = IDLE_SILENCE;
+        let idle_silence = match timer {
+            Timer::After(time) => time,
+            Timer::Off | Timer::Before(_) => IDLE_SILENCE,
+        };
         CloseRule {
+            spares_only_work: false,
             question,
             timer,
             idle_silence,
