@@ -117,9 +117,9 @@ fn check_failover(database: Database) {
     let session = sleeping_session(&site.lab, database, write);
     let failed = site.servers.fail_node(&site.lab, 1, NodeFailure::Power);
     failed.unwrap();
-    session.expect_disconnect();
     expect_targets(&mut site, &[], &[2]);
     site.administer(2, PROMOTE);
+    session.expect_disconnect();
     let writer = site.in_client(|| retry(|| database.write(write, "after")));
     assert_eq!(writer.unwrap(), 2);
 
