@@ -262,6 +262,7 @@ impl Pool {
     /// Returns true for a former leader that has been replaced, and has not followed its successor yet.
     pub(crate) fn is_deposed(&self, member: &Member) -> bool {
         let word = self.record.servers.get(&member.server.name);
+        let word = word.filter(|word| word.claim.role != Role::Replica);
         let defeat = word.and_then(|word| word.defeat());
         defeat.is_some_and(|defeat| defeat.is_replaced) && member.verdict.role() == Role::Unknown
     }

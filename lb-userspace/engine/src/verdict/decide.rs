@@ -290,8 +290,9 @@ impl Decision<'_> {
         {
             return replaced_by(facts.claim(larger));
         }
-        // The last leader also loses while it is silent.
+        // The last leader also loses while it is silent. Without roles, it only stands for its cluster.
         let has_led = facts.last_leader == Some(index)
+            && (facts.evidence.is_some() || self.cluster != facts.cluster(index))
             && facts.claim(index).role == Role::Leader
             && facts.cluster(index) == facts.record.cluster.as_ref()
             && !matches!(verdict.reason, Reason::Follows(_) | Reason::Alias(_));
