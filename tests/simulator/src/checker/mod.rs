@@ -8,6 +8,7 @@
 
 mod conduct;
 mod exception;
+mod faults;
 mod knowledge;
 mod plain;
 mod readers;
@@ -21,6 +22,7 @@ use std::time::Duration;
 
 use conduct::Conduct;
 use exception::Losers;
+use faults::Faults;
 use knowledge::Knowledge;
 use lb_config::words;
 use plain::PlainBalancer;
@@ -142,6 +144,7 @@ struct Record {
     /// The last server that has been the only named one to claim the lead.
     sole_claimant: Option<Host>,
     conduct: Conduct,
+    faults: Faults,
     readers: Readers,
     /// The sessions that must last, and when their clients were first sent to the server.
     sessions: BTreeMap<(Service, Host), Time>,

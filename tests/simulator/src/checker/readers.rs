@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::faults::is_unfit;
 use super::{PATIENCE, Service, Subject, Work};
 use crate::servers::{Host, Role, Servers, System};
 use crate::{Time, seconds};
 
 /// Readers stay at least this long while another server gets the new ones.
 const GRACE: Duration = seconds(20);
-/// They stay at most this long.
-const STAY_MAX: Duration = seconds(60);
 
 /// The open connections for reads to one server.
 #[derive(Clone, Copy)]
@@ -65,9 +64,8 @@ impl Readers {
             let is_unsuited = is_unsuited(servers, host);
             let may_move = is_unsuited || servers.nodes[host].is_backup;
             let is_due = is_replaced
-                && is_unsuited
+                && (is_unsuited && servers.system.lists_sessions() || is_unfit(servers, host))
                 && can_move
-                && servers.system.lists_sessions()
                 && view.hears(servers, host)
                 && !view.disabled.contains(&host);
             open.replaced_since = open.replaced_since.or(Some(now)).filter(|_| is_replaced);
@@ -77,10 +75,7 @@ impl Readers {
                 .due_since
                 .or(Some(now))
                 .filter(|_| is_due && !is_closed);
-            if open
-                .due_since
-                .is_some_and(|at| now > at + STAY_MAX + PATIENCE)
-            {
+            if open.due_since.is_some_and(|at| now > at + GRACE + PATIENCE) {
                 stranded = Some(host);
             }
         }

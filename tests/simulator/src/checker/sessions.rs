@@ -1,10 +1,10 @@
-//! Checks that a balancer ends no session for which it has nothing better.
+//! Checks that a balancer ends no session that the table of open connections keeps.
 
 use std::time::Duration;
 
-use super::{Checker, PATIENCE, Service, Situation, Subject, Symptom, Work};
+use super::{Checker, PATIENCE, Record, Service, Situation, Subject, Symptom, View, Work};
 use crate::seconds;
-use crate::servers::{Host, Role, System};
+use crate::servers::{Host, Power, Role};
 
 /// Clients open sessions to servers that have been right for this long. So a late reset for an
 /// earlier fault is no failure.
@@ -19,7 +19,11 @@ impl Checker {
             ..
         } = subject;
         let is_misled = self.is_misled(subject);
-        let (now, sessions) = (servers.now, &mut self.records[index].sessions);
+        let now = servers.now;
+        let Record {
+            sessions, faults, ..
+        } = &mut self.records[index];
+        faults.advance(subject);
         for service in Service::BOTH {
             for &host in view.targets(service) {
                 sessions.entry((service, host)).or_insert(now);
@@ -30,6 +34,7 @@ impl Checker {
             (is_offered || now >= since + SESSION_DELAY)
                 && servers.nodes[host].started <= since
                 && must_last(subject, service, host)
+                && !faults.may_end(subject, service, host)
                 && !is_misled
         });
         if sessions.values().any(|&since| since < view.started) && now > view.started + PATIENCE {
@@ -48,7 +53,10 @@ impl Checker {
             let record = &mut self.records[index];
             // The busy sessions stay after a close of the idle ones.
             let may_move = service == Service::Read && record.readers.may_move(host, now);
-            if may_move && work == Some(Work::Idle) {
+            // Row 5: silence is enough if a lagging server cannot report its sessions.
+            let is_unreported =
+                !servers.system.lists_sessions() && servers.nodes[host].role != Role::Leader;
+            if may_move && work.is_some_and(|work| work == Work::Idle || is_unreported) {
                 self.reach(Situation::ReadersMove);
             } else if (record.sessions.remove(&(service, host))).is_some_and(|since| now >= since + SESSION_DELAY)
                 // Safety demands the reset of a server that has last answered for the previous cluster.
@@ -88,32 +96,14 @@ impl Checker {
     }
 }
 
-/// Returns true if a reset would give the client of this session nothing better.
+/// Returns true if the server of this session runs, is the right one, and is not drained.
 fn must_last(subject: Subject<'_>, service: Service, host: Host) -> bool {
     let Subject { servers, view, .. } = subject;
-    let works = |host: Host| {
-        let node = &servers.nodes[host];
-        // A Redis replica without its primary calls itself unfit.
-        let is_unfit = servers.system == System::Redis
-            && node.role == Role::Replica
-            && !servers.is_connected(servers.cluster_of(host).leader);
-        node.role != Role::None && servers.now >= node.busy_until && !is_unfit && !node.is_paused
-    };
-    // The balancer may not know yet that its other target is no better.
-    let has_alternative = || {
-        let mut others = view.pool.iter();
-        view.targets
-            .iter()
-            .flat_map(|targets| &targets[..=service as usize])
-            .flatten()
-            .any(|&other| other != host)
-            || others.any(|&other| works(other) && view.is_right(servers, service, other))
-    };
     let is_removed = !view.pool.contains(&host) && servers.now < view.file_since + PATIENCE;
     view.targets.is_some()
-        && view.is_right(servers, service, host)
+        && servers.nodes[host].power == Power::Running
+        && View::suits(servers, service, host)
         && servers.is_connected(host)
         && !view.disabled.contains(&host)
         && !is_removed
-        && (works(host) || !has_alternative())
 }

@@ -140,14 +140,17 @@ impl View {
 
     /// Returns true if a client of this balancer is right to be on this server.
     pub(super) fn is_right(&self, servers: &Servers, service: Service, host: Host) -> bool {
+        self.reaches(servers, host) && Self::suits(servers, service, host)
+    }
+
+    /// Returns true if the server has the role and the data for a service.
+    pub(super) fn suits(servers: &Servers, service: Service, host: Host) -> bool {
         let node = &servers.nodes[host];
         let has_diverged = node.has_diverged && !servers.looks_current(host);
         let has_data =
             node.copied_at.is_none() && !has_diverged && !servers.follows_deposed_leader(host);
         let may_read = service == Service::Read && node.role != Role::Leader && has_data;
-        self.reaches(servers, host)
-            && node.cluster == servers.wanted
-            && (servers.is_true_leader(host) || may_read)
+        node.cluster == servers.wanted && (servers.is_true_leader(host) || may_read)
     }
 
     /// Returns true if each new connection to `targets` reaches a right server.

@@ -1,0 +1,55 @@
+//! Follows how long each server has been silent or unfit: rows 4 and 6 of the table of open connections.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Service, Subject};
+use crate::servers::{Host, Role, Servers, System};
+use crate::{Time, seconds};
+
+/// A failure ends no session before this time.
+const FAILURE_TIME: Duration = seconds(10);
+
+/// Since when each server has failed the checks of a balancer.
+#[derive(Clone, Default)]
+pub(super) struct Faults(BTreeMap<Host, Time>);
+
+impl Faults {
+    pub(super) fn advance(&mut self, Subject { servers, view, .. }: Subject<'_>) {
+        let fails = |host| !view.hears(servers, host) || is_unfit(servers, host);
+        self.0.retain(|&host, _| fails(host));
+        for &host in view.pool.iter().filter(|&&host| fails(host)) {
+            self.0.entry(host).or_insert(servers.now);
+        }
+    }
+
+    /// Returns true if a fault of the server allows the end of its sessions.
+    pub(super) fn may_end(&self, subject: Subject<'_>, service: Service, host: Host) -> bool {
+        let Subject { servers, view, .. } = subject;
+        let has_other_target = |service| view.targets(service).iter().any(|&it| it != host);
+        // A balancer cannot compare the claim of a server that it does not reach.
+        let claims =
+            |&other: &Host| view.hears(servers, other) && servers.nodes[other].role == Role::Leader;
+        let seems_replaced = || {
+            servers.system != System::Galera
+                && !view.reaches(servers, host)
+                && view.pool.iter().any(claims)
+        };
+        self.0.get(&host).is_some_and(|&since| {
+            // A leader that has lost the writes is in row 1, even if it is silent.
+            servers.nodes[host].role != Role::Replica
+                && (has_other_target(Service::Write) || seems_replaced())
+                || servers.now >= since + FAILURE_TIME
+                    && (is_unfit(servers, host) || has_other_target(service))
+        })
+    }
+}
+
+/// Returns true if the server says that it cannot serve.
+pub(super) fn is_unfit(servers: &Servers, host: Host) -> bool {
+    let node = &servers.nodes[host];
+    let lacks_primary = servers.system == System::Redis
+        && node.role == Role::Replica
+        && servers.word(host).upstream.is_none();
+    node.role == Role::None || node.is_paused || lacks_primary
+}
