@@ -394,6 +394,20 @@ mod variants {
     use super::*;
 
     #[test]
+    fn a_standby_that_has_lost_its_peer_resets_nothing_when_it_stops() {
+        privileged!();
+        let mut pair = ReplicatingPair::start(Hook::Tc, Family::V4, "nat");
+        let mut connections = pair.open(3);
+        pair.wait_until_replicated(0, 3);
+        pair.balancers[0].kill().unwrap();
+        // After 5 s, the standby counts its peer as absent. No status shows that moment.
+        thread::sleep(Duration::from_secs(7));
+        pair.balancers[1].terminate().unwrap();
+        connections.send();
+        assert_eq!(connections.count_answers(), (3, 0));
+    }
+
+    #[test]
     fn only_the_stop_of_the_last_balancer_resets_the_connections() {
         privileged!();
         let mut pair = ReplicatingPair::start(Hook::Tc, Family::V4, "nat");

@@ -57,6 +57,8 @@ fn reset_family<A: Family>(
             let is_abandoned = match target.mode() {
                 // The replies of a hosted connection need this program, whichever host has the VIP.
                 Mode::Local => is_own && (is_alone || flow.is_hosted(key, target)),
+                // With peers, the ends only get probes. Their answers go to the host with the VIP, so
+                // a standby resets nothing, but a successor resets the idle replicas that it carries.
                 Mode::Nat | Mode::Dsr | Mode::Ipip => is_alone,
             };
             if is_abandoned {
