@@ -17,14 +17,16 @@ use super::change::parse_duration;
 use super::{Connection, Failure, completion};
 
 const WITH_COMMAND: &str = "\
-With a command, as in `lb pause write -- patronictl switchover --force`:
+With a command, as in `lb pause write --switchover -- patronictl switchover --force`:
   1. The service is paused. With --drain, long work first finishes while the service still serves,
-     and lb waits until no connection is left.
+     and lb waits until only subscriptions are left.
   2. The command runs. lb renews the pause, which ends within --timeout if lb is killed.
   3. The service resumes when a new check has confirmed its leader (other routes: a server), at the
      latest after --timeout. It also resumes if the command fails or is interrupted.
      If the leader is still the same, lb first waits --settle for a switchover to begin.
-  The exit code is 0 if the command has succeeded, and the service has resumed with a server.";
+     With --switchover, it resumes as soon as another server leads, even if the command still runs.
+  The exit code is 0 if the command has succeeded, and the service has resumed with a server; with
+  --switchover, with another leader.";
 
 /// The arguments of `lb pause`.
 #[derive(Debug, clap::Args)]
@@ -40,12 +42,15 @@ pub(super) struct Pause {
     /// --timeout
     #[arg(long)]
     drain: bool,
-    /// Let long work finish before the pause, and return when no connection is left
+    /// Let long work finish before the pause, and return when only subscriptions are left
     #[arg(long, requires = "drain")]
     wait: bool,
     /// How long to wait for another leader, if the command returns before a switchover begins
     #[arg(long, value_parser = parse_duration, value_name = "TIME", default_value = "3s", requires = "command")]
     settle: Duration,
+    /// The command changes the leader: resume as soon as it has, and fail if it has not
+    #[arg(long, requires = "command")]
+    switchover: bool,
     #[command(flatten)]
     scope: Scope,
     #[command(flatten)]

@@ -46,6 +46,7 @@ impl Scope {
             reports.any(|report| report.lacks_commands || report.draining.iter().any(&matches));
         let open: u64 = own.iter().map(|target| target.connections).sum();
         progress.has_only_subscribers = !has_others && (1..=sessions.subscription).contains(&open);
+        progress.may_have_subscribers = open > 0 || !(self.local || status.peers.is_empty());
         Ok(!own.is_empty() || has_others)
     }
 }
@@ -56,6 +57,8 @@ pub(super) struct Progress {
     shown_at: Instant,
     /// True if all connections that are left have a subscription.
     pub(super) has_only_subscribers: bool,
+    /// False if no subscriber can be left. Other balancers do not report those of a paused service.
+    pub(super) may_have_subscribers: bool,
 }
 
 impl Progress {
@@ -68,6 +71,7 @@ impl Progress {
             last,
             shown_at,
             has_only_subscribers: false,
+            may_have_subscribers: false,
         }
     }
 

@@ -195,6 +195,44 @@ fn the_pause_outlasts_a_command_that_returns_before_the_switchover() {
 }
 
 #[test]
+fn only_a_switchover_resumes_before_the_end_of_its_command() {
+    const MOVED: &str = "kv-write: resumed, n2 leads\n";
+    let start = |options: &[&str]| {
+        let agent = RecordingAgent::start();
+        let mut lb = agent.pause(options, &PROMPT);
+        lb.expect("started\n");
+        agent.change(promote_n2);
+        agent.expect_more("pause");
+        agent.change(|status| status.pools[0].leader = Some("n2".into()));
+        (agent, lb)
+    };
+    let (agent, mut lb) = start(&["--timeout=1s"]);
+    agent.expect_more("pause");
+    lb.end_prompt();
+    lb.finish(MOVED, 0, "");
+
+    let (agent, mut lb) = start(&["--timeout=1s", "--switchover"]);
+    lb.expect(MOVED);
+    lb.signal(Signal::SIGTERM);
+    lb.finish("", 1, "lb: sh was ended by SIGTERM");
+    assert_eq!(agent.count("resume"), 1);
+}
+
+#[test]
+fn a_switchover_fails_without_another_leader() {
+    let agent = RecordingAgent::start();
+    let error = "lb: no switchover: n1 leads as before; check whether the cluster still works on \
+                 it, because clients no longer wait";
+    let lb = agent.pause(&["--switchover"], &["true"]);
+    lb.finish("kv-write: resumed\n", 1, error);
+
+    agent.change(|status| status.services[1].route = Route::Any);
+    let arguments = ["pause", "kv-write", "--switchover", "--", "true"];
+    let output = crate::lb(&agent.agent.socket(), &arguments);
+    assert_eq!((output.status.code(), agent.count("pause")), (Some(1), 1));
+}
+
+#[test]
 fn the_old_leader_is_not_confirmed_after_a_promotion() {
     let agent = RecordingAgent::start();
     let mut lb = agent.pause(&["--timeout", "1s"], &PROMPT);

@@ -9,7 +9,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lb_api::{Confirmation, Grade, PauseResponse, Role, ServerState, ServerStatus, Status, path};
+use lb_api::{
+    Confirmation, Grade, PauseRequest, PauseResponse, Role, ServerState, ServerStatus, Status, path,
+};
 use lb_config::text::printable_lines;
 use lb_config::{Route, ServiceName};
 use lb_host::process::log;
@@ -23,6 +25,7 @@ use nix::unistd::Pid;
 use super::Pause;
 use super::drain::{Drain, Paused};
 use super::switchover::{Leadership, Progress};
+use crate::cli::client::RequestError;
 use crate::cli::{Failure, client};
 
 /// Time between two looks at the command or the status. Clients wait up to this much longer.
@@ -39,6 +42,9 @@ pub(super) fn run_during_pause(
     program_arguments: &[OsString],
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
+    if arguments.switchover {
+        check_route(arguments)?;
+    }
     let interrupts = Interrupts::block().map_err(Failure::Runtime)?;
     let sleep = |time: Duration| match interrupts.wait(time.as_millis() as u16) {
         Some(Interrupt { signal, .. }) => Err(Failure::DuringPause {
@@ -60,7 +66,12 @@ pub(super) fn run_during_pause(
         paused: None,
     };
     let (drained, paused) = (drain.run(), drain.paused);
-    let Some(Paused { since, services }) = paused else {
+    let Some(Paused {
+        since,
+        services,
+        renewal,
+    }) = paused
+    else {
         return drained;
     };
     let mut pause = RenewedPause {
@@ -69,6 +80,8 @@ pub(super) fn run_during_pause(
         interrupts,
         renewed_at: since,
         is_overdue: false,
+        renewal,
+        has_resumed: false,
     };
     let mut problems = Vec::new();
     let mut server = None;
@@ -76,7 +89,11 @@ pub(super) fn run_during_pause(
         Ok(()) => {
             let status = client::fetch(pause.socket(), path::STATUS).ok();
             let before = status.and_then(|status| Leadership::of(&status, &pause.services));
-            problems.extend(pause.run(program, program_arguments).err());
+            let result = pause.run(program, program_arguments, before.as_ref(), out);
+            problems.extend(result.err());
+            if pause.has_resumed {
+                return conclude(problems);
+            }
             // A command that has failed can still have moved the leader, but begins nothing later.
             let settle = match problems.is_empty() {
                 true => arguments.settle.min(arguments.timeout),
@@ -96,26 +113,30 @@ pub(super) fn run_during_pause(
         }
     }
 
-    let service = arguments.service.clone();
-    let response = client::post(pause.socket(), path::RESUME, &arguments.resume_request());
-    let peers = match response.and_then(|body| client::parse(&body)) {
-        Ok(PauseResponse { peers, .. }) => peers,
-        Err(source) => {
-            for problem in problems {
-                warn(&problem);
-            }
-            return Err(Failure::NotResumed {
-                service,
-                timeout: arguments.timeout.into(),
-                source,
-            });
+    if let Err(source) = pause.resume(server, out) {
+        for problem in problems {
+            warn(&problem);
         }
-    };
-    let server = server.map_or_else(String::new, |server| format!(", {server}"));
-    for service in &pause.services {
-        print(out, &format!("{service}: resumed{server}"));
+        return Err(Failure::NotResumed {
+            service: arguments.service.clone(),
+            timeout: arguments.timeout.into(),
+            source,
+        });
     }
-    Confirmation::warnings(&peers).for_each(|line| print(out, &line));
+    conclude(problems)
+}
+
+/// Rejects `--switchover` for a service that does not follow the leader, before any client waits.
+fn check_route(arguments: &Pause) -> Result<(), Failure> {
+    let status: Status = client::fetch(&arguments.connection.socket, path::STATUS)?;
+    let (name, mut services) = (&arguments.service, status.services.iter());
+    let is_wrong = services.any(|it| it.name == *name && it.route != Route::Leader);
+    conclude(Vec::from_iter(is_wrong.then(|| {
+        format!("{name} does not have route = \"leader\"; omit --switchover")
+    })))
+}
+
+fn conclude(problems: Vec<String>) -> Result<(), Failure> {
     match problems.is_empty() {
         true => Ok(()),
         false => Err(Failure::DuringPause { problems }),
@@ -141,6 +162,8 @@ struct RenewedPause<'a> {
     renewed_at: Instant,
     /// True if the last renewal has failed.
     is_overdue: bool,
+    renewal: PauseRequest,
+    has_resumed: bool,
 }
 
 impl<'a> RenewedPause<'a> {
@@ -152,10 +175,10 @@ impl<'a> RenewedPause<'a> {
     /// next call tries again.
     fn renew(&mut self) {
         let now = Instant::now();
-        if now - self.renewed_at < self.arguments.timeout / RENEWALS {
+        if self.has_resumed || now - self.renewed_at < self.arguments.timeout / RENEWALS {
             return;
         }
-        let response = client::post(self.socket(), path::PAUSE, &self.arguments.request());
+        let response = client::post(self.socket(), path::PAUSE, &self.renewal);
         match &response {
             Ok(_) => self.renewed_at = now,
             Err(_) if self.is_overdue => {}
@@ -164,9 +187,44 @@ impl<'a> RenewedPause<'a> {
         self.is_overdue = response.is_err();
     }
 
-    /// Runs the program until it exits, and forwards interrupts to it.
-    fn run(&mut self, program: &OsStr, arguments: &[OsString]) -> Result<(), String> {
-        let name = program.display();
+    /// Ends the pause. `server` describes the server that gets the waiting connections.
+    fn resume(&mut self, server: Option<String>, out: &mut dyn Write) -> Result<(), RequestError> {
+        let body = client::post(
+            self.socket(),
+            path::RESUME,
+            &self.arguments.resume_request(),
+        )?;
+        let PauseResponse { peers, .. } = client::parse(&body)?;
+        self.has_resumed = true;
+        let server = server.map_or_else(String::new, |server| format!(", {server}"));
+        for service in &self.services {
+            print(out, &format!("{service}: resumed{server}"));
+        }
+        Confirmation::warnings(&peers).for_each(|line| print(out, &line));
+        Ok(())
+    }
+
+    /// Describes the successor of the leader from `before`, if all balancers have found it, and a check
+    /// has confirmed it within the last `max_age`.
+    fn find_successor(&self, before: &Leadership, max_age: Duration) -> Option<String> {
+        let status = client::fetch(self.socket(), path::STATUS).ok()?;
+        let progress = Leadership::of(&status, &self.services)?.progress_since(before);
+        let is_agreed =
+            self.arguments.scope.local || find_lagging_peer(&status, &self.services).is_none();
+        let server = find_server(&status, &self.services, max_age).ok();
+        server.filter(|_| is_agreed && matches!(progress, Progress::Replaced))
+    }
+
+    /// Runs the program until it exits, and forwards interrupts to it. With `--switchover`, resumes the
+    /// service as soon as the leader from `before` has a successor.
+    fn run(
+        &mut self,
+        program: &OsStr,
+        arguments: &[OsString],
+        before: Option<&Leadership>,
+        out: &mut dyn Write,
+    ) -> Result<(), String> {
+        let (name, started) = (program.display(), Instant::now());
         self.renew();
         let child = spawn(program, arguments);
         let child = child.map_err(|error| format!("cannot start {name}: {error}"))?;
@@ -181,6 +239,12 @@ impl<'a> RenewedPause<'a> {
                 }
                 Ok(_) => self.renew(),
                 Err(error) => break Err(format!("cannot get the exit code of {name}: {error}")),
+            }
+            if let Some(before) = before.filter(|_| self.arguments.switchover && !self.has_resumed)
+                && let Some(server) = self.find_successor(before, started.elapsed())
+            {
+                // After an error, the next round tries again.
+                let _ = self.resume(Some(server), out);
             }
             let interrupt = self.interrupts.wait(POLL_INTERVAL_MS);
             if let Some(interrupt) = interrupt.filter(|interrupt| !interrupt.is_from_terminal) {
@@ -221,6 +285,14 @@ impl<'a> RenewedPause<'a> {
                     }
                     (Ok(server), Some(Progress::Unchanged)) if waited < settle => {
                         format!("{server} as before, and a switchover may still begin")
+                    }
+                    (Ok(server), Some(Progress::Unchanged | Progress::Restarted))
+                        if self.arguments.switchover =>
+                    {
+                        return Err(format!(
+                            "no switchover: {server} as before; check whether the cluster still \
+                             works on it, because clients no longer wait"
+                        ));
                     }
                     (Ok(server), _) => {
                         let lagging = find_lagging_peer(&status, &self.services);

@@ -28,6 +28,8 @@ pub(super) struct Paused {
     pub(super) since: Instant,
     /// The listeners of the service.
     pub(super) services: Vec<ServiceName>,
+    /// The request that renews the pause.
+    pub(super) renewal: PauseRequest,
 }
 
 /// A pause on its way to a service without connections.
@@ -42,7 +44,7 @@ pub(super) struct Drain<'a> {
 }
 
 impl Drain<'_> {
-    /// Pauses the service. With `--drain`, returns when it has no connection left.
+    /// Pauses the service. With `--drain`, returns when it has only subscriptions left.
     pub(super) fn run(&mut self) -> Result<(), Failure> {
         let (started, mut progress) = (Instant::now(), Progress::new());
         // An earlier release has no such list. A pause that already runs must not be interrupted.
@@ -106,7 +108,12 @@ impl Drain<'_> {
         let response = client::post(self.socket(), path::PAUSE, &request);
         if let Ok(body) = &response {
             let PauseResponse { services, .. } = client::parse(body)?;
-            self.paused = Some(Paused { since, services });
+            let renewal = self.arguments.request();
+            self.paused = Some(Paused {
+                since,
+                services,
+                renewal,
+            });
         }
         match is_first {
             true => (self.report)(response),
@@ -114,39 +121,43 @@ impl Drain<'_> {
         }
     }
 
-    /// Like [`Self::wait_for_work`], and then resets the subscribers, which would never leave.
+    /// Like [`Self::wait_for_work`], and then ends the drain if subscribers are left. They would never
+    /// leave, and a clean shutdown of the server still sends them their last messages.
     fn wait_for_connections(
         &mut self,
         limit: Option<Duration>,
         progress: &mut Progress,
     ) -> Result<bool, Failure> {
-        let has_ended = self.wait_for_work(limit, progress, true)?;
-        if has_ended && progress.has_only_subscribers {
-            self.pause(Some(Duration::ZERO), false)?;
-            return self.wait_for_work(None, progress, false);
+        let has_ended = self.wait_for_work(limit, progress)?;
+        if let Some(Paused { renewal, .. }) = &mut self.paused
+            && has_ended
+            && progress.may_have_subscribers
+        {
+            renewal.drain = false;
+            client::post(&self.arguments.connection.socket, path::PAUSE, renewal)?;
         }
         Ok(has_ended)
     }
 
-    /// Returns true when no connection is left, or false after `limit`. Does not renew the pause,
+    /// Returns true when only subscribers are left, or false after `limit`. Does not renew the pause,
     /// because that would postpone the end of the drain.
     fn wait_for_work(
         &self,
         limit: Option<Duration>,
         progress: &mut Progress,
-        ignores_subscribers: bool,
     ) -> Result<bool, Failure> {
         let Pause { scope, timeout, .. } = self.arguments;
         (self.sleep)(Duration::ZERO)?;
-        let Some(Paused { since, services }) =
-            self.paused.as_ref().filter(|_| self.arguments.drain)
+        let Some(Paused {
+            since, services, ..
+        }) = self.paused.as_ref().filter(|_| self.arguments.drain)
         else {
             return Ok(true);
         };
         let is_own = |target: &DrainingTarget| services.contains(&target.service.without_address());
         loop {
             let is_draining = scope.is_draining(self.socket(), is_own, progress)?
-                && !(ignores_subscribers && progress.has_only_subscribers);
+                && !progress.has_only_subscribers;
             // An expired pause has no drain either, but new connections.
             if since.elapsed() >= *timeout {
                 let problems = vec!["the pause has expired before its drain has ended".to_owned()];

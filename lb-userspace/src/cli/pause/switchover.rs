@@ -19,8 +19,10 @@ pub(super) enum Progress {
     Unchanged,
     /// It still leads, but this server has been promoted.
     Promoted(ServerName),
-    /// It has been replaced or restarted.
-    Changed,
+    /// It leads again after a restart.
+    Restarted,
+    /// Another server leads.
+    Replaced,
 }
 
 impl Leadership {
@@ -48,9 +50,9 @@ impl Leadership {
     pub(super) fn progress_since(self, before: &Self) -> Progress {
         let mut rivals = self.rivals.into_iter();
         match rivals.find(|rival| !before.rivals.contains(rival)) {
-            _ if self.leader != before.leader => Progress::Changed,
+            _ if self.leader != before.leader => Progress::Replaced,
             Some(rival) => Progress::Promoted(rival),
-            None if self.changes > before.changes => Progress::Changed,
+            None if self.changes > before.changes => Progress::Restarted,
             None => Progress::Unchanged,
         }
     }
