@@ -17,3 +17,22 @@ pub const STALE_SILENCE: Duration = Duration::from_millis(500);
 /// With `[peers]`, a new agent ends no drain before this time. An operator may have ended the drain
 /// on another balancer while no agent ran here, and that command has to arrive first.
 pub const COMMAND_WAIT: Duration = Duration::from_secs(2);
+
+/// The silence before an idle session is closed in a hurry. A pool that has just tested a connection
+/// is about to use it. This also covers a delayed ACK, and the jiffies of the data paths' clocks.
+pub const SHORT_SILENCE: Duration = Duration::from_millis(50);
+
+/// The silence before an idle session is closed while no client waits. A request in autocommit is idle
+/// between its statements, but rarely for this long. It shrinks from this time before a deadline.
+pub const LONG_SILENCE: Duration = Duration::from_secs(4);
+
+/// An ordinary request ends within this time. Reported work that lasts longer postpones a pause, and a
+/// connection without a silence for this long is in steady use.
+pub const REQUEST_TIME: Duration = Duration::from_secs(1);
+
+/// The longest time for which the new connections of a pause wait for open ones.
+pub const HOLD_TIME: Duration = Duration::from_secs(2);
+
+/// Within this time, a server with bytes for a full window sends a window probe. The client's answer
+/// to the probe shows the zero window.
+pub const WINDOW_PROBE_TIME: Duration = Duration::from_secs(1);

@@ -1,81 +1,98 @@
 //! Tells the operator what a server's user still needs: for `lb init` and `lb check`.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use lb_checks::probe::sessions::SessionAsker;
+pub(super) use lb_checks::probe::sessions::SessionProblem;
 use lb_config::{Config, Login, Pool, Server, Sessions, Snat};
 use lb_host::network::resolver::SystemResolver;
 use tokio::time::sleep;
 
 /// Time for all pools together. `lb check` also runs where the servers cannot be reached.
 const TIME_LIMIT: Duration = Duration::from_secs(2);
-/// The number of pools that are asked at the same time.
-const CONCURRENCY: usize = 16;
+/// The number of servers that are asked at the same time.
+const CONCURRENCY: usize = 64;
 
-/// Asks a server of each pool that has a login for its sessions. Returns a text for each pool whose
-/// answer shows a missing grant.
+/// Asks the servers of each pool that has a login for their sessions. Returns a text for each problem
+/// of a pool. Redis does not replicate its grants, nor MariaDB its plugins, so each server is asked.
 pub(super) async fn find_missing(config: &Config) -> Vec<String> {
     let has_login = |pool: &&Pool| pool.session_question().is_ok_and(|it| it.login.is_some());
     let resolver = &SystemResolver::default();
-    let answers = stream::iter(config.pools.values().filter(has_login)).map(|pool| async move {
-        let mut pool = pool.clone();
-        if let Some(named) = pool
-            .host_servers
-            .first()
-            .filter(|_| pool.servers.is_empty())
-        {
-            let address = *resolver
-                .look_up(&named.host)
-                .await
-                .ok()?
-                .addresses
-                .iter()
-                .min()?;
-            pool.servers.push(Server {
-                address,
-                host: Some(named.host.clone()),
-                ..named.template.clone()
-            });
+    let servers = config.pools.values().filter(has_login).flat_map(|pool| {
+        let named = pool.host_servers.iter();
+        let named = named.map(move |named| (pool, &named.template, Some(&named.host)));
+        pool.servers
+            .iter()
+            .map(move |it| (pool, it, None))
+            .chain(named)
+    });
+    let answers = stream::iter(servers).map(|(pool, server, host)| async move {
+        let mut server: Server = server.clone();
+        if let Some(host) = host {
+            server.address = *resolver.look_up(host).await.ok()?.addresses.iter().min()?;
+            server.host = Some(host.clone());
         }
-        let server = pool.servers.first()?.address;
-        let problem = find_problem(&pool, server).await?;
+        let (address, servers) = (server.address, vec![server]);
+        let problem = find_problem(
+            &Pool {
+                servers,
+                ..pool.clone()
+            },
+            address,
+        )
+        .await?;
         let user = pool.session_question().ok()?.login?.user;
-        let grant = Sessions::system_of(pool.sessions?.protocol)?
-            .init
-            .grant
-            .as_ref()?;
-        let advice = explain(&problem, &fill_in(grant, user.as_deref(), server));
-        Some(format!("pool {}: {advice}", pool.name))
+        let system = Sessions::system_of(pool.sessions.as_ref()?.protocol)?;
+        let grant = fill_in(system.init.grant.as_ref()?, user.as_deref(), address);
+        Some(((&pool.name, explain(&problem, &grant)), address))
     });
     let answers = answers
         .buffer_unordered(CONCURRENCY)
         .take_until(sleep(TIME_LIMIT));
-    let mut texts: Vec<String> = answers.filter_map(std::future::ready).collect().await;
-    texts.sort();
-    texts
+    let mut problems = BTreeMap::<_, BTreeSet<_>>::new();
+    for (problem, server) in answers.filter_map(ready).collect::<Vec<_>>().await {
+        problems
+            .entry(problem)
+            .or_default()
+            .insert(server.to_string());
+    }
+    let texts = problems.into_iter().map(|((pool, advice), servers)| {
+        let servers = Vec::from_iter(servers).join(", ");
+        format!("pool {pool}: on {servers}, {advice}")
+    });
+    texts.collect()
 }
 
 /// Asks a server for its sessions. Returns why it withholds them, or `None` if it does not, or does not
 /// answer.
-pub(super) async fn find_problem(pool: &Pool, server: SocketAddr) -> Option<String> {
+pub(super) async fn find_problem(pool: &Pool, server: SocketAddr) -> Option<SessionProblem> {
     pool.sessions.as_ref()?;
+    let denied = |text| SessionProblem {
+        text,
+        needs_grant: true,
+    };
     let asker = match SessionAsker::new(pool, server, &Snat::default()) {
         Ok(asker) => asker,
-        Err(why) => return Some(why.to_owned()),
+        Err(why) => return Some(denied(why.to_owned())),
     };
     match asker.ask_once().await {
         Ok(answer) => answer.problem,
-        Err((outcome, why)) => outcome.is_rejection().then_some(why),
+        Err((outcome, why)) => outcome.is_rejection().then(|| denied(why)),
     }
 }
 
 /// Returns the text for the result of [`find_problem`].
-pub(super) fn explain(problem: &str, grant: &str) -> String {
-    format!(
-        "drains cannot fully tell idle sessions from busy ones: {problem}. On the server, run:\n\n{grant}"
-    )
+pub(super) fn explain(problem: &SessionProblem, grant: &str) -> String {
+    let SessionProblem { text, needs_grant } = problem;
+    let fix = match needs_grant {
+        true => format!("On the server, run:\n\n{grant}"),
+        false => "If that cannot be changed, set a `quiet_time` for the services.".to_owned(),
+    };
+    format!("drains cannot fully tell idle sessions from busy ones: {text}. {fix}")
 }
 
 /// Replaces the placeholders in a text of a system's file.

@@ -173,10 +173,36 @@ fn check_pause(site: &Site) {
     assert!(idle.check().is_err());
 }
 
+/// A comment before the last statement hides no channel and no cursor of PostgreSQL.
+fn check_comments(site: &Site) {
+    let _sessions = [
+        "/* a*b */ LISTEN jobs;",
+        "/* c */ -- d\n DECLARE c CURSOR WITH HOLD FOR SELECT 1;",
+    ]
+    .map(|statement| {
+        let mut session = open(site, site.lab.client(), "");
+        session.send(statement).unwrap();
+        session
+    });
+    site.balancer.lb(&["drain", "db/n1"]).unwrap();
+    expect_waiting(&site.balancer, "1 in a transaction, 1 with a subscription");
+    site.balancer.lb(&["clear"]).unwrap();
+}
+
+/// `lb check` also finds a problem of a server that is not the first in the file.
+fn check_later_server(site: &mut Site) {
+    let file = configuration(site.database.system(), LOGIN, "nat");
+    let first = format!("server = ['{}:1', ", address::node(1));
+    site.restart_lb(&file.replace("server = ", &first).replacen("}\n", "}]\n", 1));
+    let advice = warnings(&site.lab, &site.balancer);
+    assert!(advice.contains("GRANT"), "{advice}");
+}
+
 fn check_database(database: Database) {
     let Some(mut site) = Site::start(database, 1, |_| Ok(())) else {
         return;
     };
+    check_later_server(&mut site);
     for mode in ["nat", "proxy"] {
         site.restart_lb(&configuration(database.system(), LOGIN, mode));
         site.wait_for("the server", |status| !status.targets("write").is_empty());
@@ -185,6 +211,9 @@ fn check_database(database: Database) {
             check_pause(&site);
         }
         check_drain(&site, site.lab.client());
+    }
+    if database == Postgresql {
+        check_comments(&site);
     }
 }
 
@@ -236,12 +265,22 @@ fn a_drain_only_closes_the_idle_sessions_of_valkey() {
     watching.ask("UNWATCH").unwrap();
     queuing.ask("DISCARD").unwrap();
     expect_waiting(&balancer, "1 with a subscription");
-    // A pause does not wait ten minutes for it.
+    // A pause does not wait ten minutes for it, nor for a client that is never silent.
     balancer.lb(&["clear"]).unwrap();
+    let mut steady = open("GET k");
+    let steady = thread::spawn(move || {
+        (0..50_000).any(|_| {
+            thread::sleep(std::time::Duration::from_millis(2));
+            steady.ask("GET k").is_err()
+        })
+    });
     balancer
         .lb(&["pause", "write", "--drain", "--wait", "--timeout", "1h"])
         .unwrap();
-    assert!(listening.ask("PING").is_err());
+    // Its drain has ended, so no deadline resets the subscriber.
+    assert!(!balancer.lb(&["status"]).unwrap().contains("subscription"));
+    listening.ask("QUIT").unwrap();
+    assert!(steady.join().unwrap());
 }
 
 mod extended {

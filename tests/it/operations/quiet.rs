@@ -148,6 +148,25 @@ fn a_lost_fin_is_repeated_for_each_end() {
     site.wait_until_all_closed();
 }
 
+/// The client cannot confirm its FIN, so the connection stays in the table for seconds.
+#[test]
+fn a_connection_counts_as_closed_with_its_fin() {
+    privileged!();
+    const DROP_ALL: &str = "table inet deaf {
+        chain input {
+            type filter hook input priority filter
+            tcp flags & (fin | rst) != 0 drop
+        }
+    }";
+    let service = Service::start(Site::builder(), "50ms");
+    let site = &service.site;
+    firewall::load(site.client(), DROP_ALL).unwrap();
+    let idle = service.connect(site.client()).request().answer();
+    service.drain(&["--wait"]);
+    let client = idle.client.local_addr().unwrap().to_string();
+    assert!(site.lb_output(&["flows"]).contains(&client));
+}
+
 /// The pauses of the clients grow until they are as long as `quiet_time`, so many requests cross a
 /// FIN.
 fn each_request_that_reaches_the_server_is_answered(path: DataPath) {

@@ -3,6 +3,7 @@
 //! The question has a connection of its own, so that a long list delays no health check.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,37 @@ const PAUSE: Duration = Duration::from_millis(120);
 const PAUSE_FACTOR: u32 = 4;
 /// The pause after an error, which the server may log.
 const ERROR_PAUSE: Duration = Duration::from_secs(2);
+
+/// Why a server does not report all that its sessions do.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SessionProblem {
+    /// The cause.
+    pub text: String,
+    /// False if no grant would help.
+    pub needs_grant: bool,
+}
+
+/// What a server has answered.
+#[derive(Debug)]
+pub struct Listing {
+    list: SessionList,
+    /// Why the list is incomplete.
+    pub problem: Option<SessionProblem>,
+    /// True if the server has not updated its list, because another client has just read it.
+    is_stale: bool,
+}
+
+impl Listing {
+    /// Returns the time until the next question, if this one `took` so long.
+    fn pause(&self, took: Duration) -> Duration {
+        // Balancers that ask at the same pace would keep each other's answers stale.
+        let percent = match self.is_stale {
+            true => RandomState::new().hash_one(()) as u32 % 400,
+            false => 0,
+        };
+        (took * PAUSE_FACTOR).clamp(PAUSE, ERROR_PAUSE) + PAUSE * percent / 100
+    }
+}
 
 /// Asks one server, one question at a time.
 #[derive(Debug)]
@@ -99,18 +131,23 @@ impl SessionAsker {
         let result = catch_panic(async { Ok(self.ask_once().await) }).await;
         let (answer, pause) = match result.unwrap_or_else(|why| Err((Outcome::InvalidAnswer, why)))
         {
-            Ok(answer) => (
-                answer,
-                (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE, ERROR_PAUSE),
-            ),
+            Ok(listing) => {
+                let pause = listing.pause(started.elapsed());
+                let answer = SessionAnswer {
+                    list: Some(Arc::new(listing.list)),
+                    problem: listing.problem.map(|problem| problem.text),
+                    earlier: None,
+                };
+                (answer, pause)
+            }
             Err((outcome, why)) => {
-                let (list, problem) = (None, Some(why));
+                let previous = last.as_ref().map(|(answer, _)| answer);
                 let pause = if outcome.is_timeout() {
                     PAUSE
                 } else {
                     ERROR_PAUSE
                 };
-                (SessionAnswer { list, problem }, pause)
+                (SessionAnswer::failed(why, previous), pause)
             }
         };
         *last = Some((answer.clone(), Instant::now() + pause));
@@ -133,7 +170,7 @@ impl SessionAsker {
     ///
     /// # Errors
     /// Why there is no list.
-    pub async fn ask_once(&self) -> Result<SessionAnswer, (Outcome, String)> {
+    pub async fn ask_once(&self) -> Result<Listing, (Outcome, String)> {
         let recognized = self.peer.recognize().await;
         recognized.map_err(|report| (report.outcome, report.detail))?;
         let asked = Instant::now();
@@ -144,12 +181,31 @@ impl SessionAsker {
             let why = denied.split_once(": ").map_or(&**denied, |(_, why)| why);
             return Err((Outcome::LoginRejected, why.to_owned()));
         }
-        let problem = response.rows().find_map(|row| row.get("problem")?.as_str());
-        let list = SessionList::new(asked.into_std(), self.sessions(&response), response.port);
-        Ok(SessionAnswer {
-            list: Some(Arc::new(list)),
-            problem: problem.map(|problem| self.peer.excerpt(problem)),
-        })
+        Ok(self.read(asked, &response))
+    }
+
+    fn read(&self, asked: Instant, response: &Response) -> Listing {
+        const UNLISTED: &str = "the server does not list the sessions of lb, as behind a connection \
+                                pooler, or before MySQL 8.0.16";
+        let list = SessionList::new(asked.into_std(), self.sessions(response), response.port);
+        let column = |name: &str| {
+            let text = response.rows().find_map(|row| row.get(name)?.as_str());
+            text.map(|text| self.peer.excerpt(text))
+        };
+        let problems = [
+            (column("problem"), true),
+            (column("unsupported"), false),
+            ((!list.has_own_session).then(|| UNLISTED.to_owned()), false),
+        ];
+        let problem = problems
+            .into_iter()
+            .find_map(|(text, needs_grant)| text.map(|text| SessionProblem { text, needs_grant }));
+        let is_stale = column("stale").is_some();
+        Listing {
+            list,
+            problem,
+            is_stale,
+        }
     }
 
     /// Returns the client and the state in each row of SQL, and in each line of Redis.
@@ -185,13 +241,52 @@ mod tests {
     use super::*;
     use crate::probe::database::QueryResult;
 
-    #[test]
-    fn the_lines_of_redis_have_their_states() {
+    fn asker() -> SessionAsker {
         let file = "pool.p = { system = 'redis', server = '10.0.0.1' }
             service.s = { listen = '10.0.0.9:1', pool = 'p', route = 'leader' }";
         let config = Config::parse(file).unwrap();
         let pool = &config.pools["p"];
-        let asker = SessionAsker::new(pool, pool.servers[0].address, &config.snat).unwrap();
+        SessionAsker::new(pool, pool.servers[0].address, &config.snat).unwrap()
+    }
+
+    /// Reads one row in the answer to a question from port 7.
+    fn read(row: &[(&str, &str)]) -> Listing {
+        let row = row
+            .iter()
+            .map(|&(name, text)| (name.to_owned(), text.into()));
+        let response = Response {
+            results: vec![QueryResult::Rows(vec![row.collect()])],
+            port: 7,
+            ..Response::default()
+        };
+        asker().read(Instant::now(), &response)
+    }
+
+    #[test]
+    fn a_server_that_can_confirm_no_session_has_a_problem() {
+        let own = ("client", "10.0.0.5:7");
+        for (row, needs_grant) in [
+            (&[own][..], None),
+            (&[own, ("problem", "why")], Some(true)),
+            (&[own, ("unsupported", "why")], Some(false)),
+            (&[("client", "127.0.0.1:8")], Some(false)),
+            (&[], Some(false)),
+        ] {
+            assert_eq!(read(row).problem.map(|it| it.needs_grant), needs_grant);
+        }
+    }
+
+    #[test]
+    fn the_pause_after_a_stale_answer_is_random() {
+        assert_eq!(read(&[]).pause(Duration::ZERO), PAUSE);
+        let stale = read(&[("stale", "yes")]);
+        let is_long = [(); 100].map(|()| stale.pause(Duration::ZERO) > 3 * PAUSE);
+        assert!(is_long.contains(&true) && is_long.contains(&false));
+    }
+
+    #[test]
+    fn the_lines_of_redis_have_their_states() {
+        let asker = asker();
         for (flags, counts, command, expected) in [
             ("N", "sub=0 psub=0 multi=-1 watch=0", "get", Idle),
             ("N", "sub=0 psub=0 multi=0 watch=0", "exec", Idle),
@@ -210,8 +305,10 @@ mod tests {
                 "replconf",
                 Subscription,
             ),
-            ("P", "sub=0 psub=1 multi=-1 watch=0", "ping", Subscription),
-            ("t", "sub=0 psub=0 multi=-1 watch=0", "get", Subscription),
+            ("P", "sub=0 psub=1 multi=-1", "ping resp=2", Subscription),
+            ("P", "sub=1 psub=0 multi=-1 watch=0", "set resp=3", Unknown),
+            ("P", "sub=0 psub=0 ssub=1 multi=-1", "exec resp=3", Unknown),
+            ("t", "sub=0 psub=0 ssub=0 multi=-1 watch=0", "get", Idle),
         ] {
             let line = format!(
                 "id=3 addr=10.0.0.5:7 laddr=10.0.0.1:6379 name=watch=0 flags={flags} {counts} \

@@ -66,7 +66,14 @@ impl Agent {
 
     /// Returns the rule for the connections of a target that are reset at `deadline`, or never.
     pub fn close_rule(&self, id: TargetId, deadline: Option<Instant>) -> Option<CloseRule> {
-        CloseRule::new(self.quiet_time(id)?, self.question(id).ok(), deadline)
+        let rule = CloseRule::new(self.quiet_time(id)?, self.question(id).ok(), deadline)?;
+        let service = self.service_by_id(self.installed.targets.get(&id)?.service);
+        Some(
+            match service.and_then(|(service, _)| service.pause?.reset_at) {
+                Some(_) => rule.hurried(),
+                None => rule,
+            },
+        )
     }
 
     /// Returns true if the server of a target is asked for its work, and the other connections can be

@@ -23,7 +23,7 @@ pub struct Round {
     pub notices: Notices,
     /// The problems of this host.
     pub health: HostHealth,
-    /// The draining targets that have no open connection.
+    /// The draining targets that have no open connection, or in a pause only subscriptions.
     pub drained: BTreeSet<TargetId>,
 }
 

@@ -1,14 +1,11 @@
 //! When `lb pause --drain` holds new connections. While it does, each closed client waits for the last
-//! busy session. So it first lets long work finish, and holds for a few seconds at most.
+//! busy session. So it first lets long work finish, and then holds briefly.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// The longest time for which new connections wait for open ones.
-const HOLD_TIME: Duration = Duration::from_secs(5);
-/// Work that has lasted this long may outlast a hold.
-const LONG_WORK: Duration = Duration::from_secs(1);
+use crate::durations::{HOLD_TIME, REQUEST_TIME};
 
 /// How long to hold new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +42,7 @@ impl HoldPlan {
     pub fn update(&mut self, now: Instant, clients: &[SocketAddr]) -> Option<Hold> {
         // The age of the work in the first list is unknown.
         let long_from = |client: &SocketAddr| match &self.long_from {
-            Some(known) => known.get(client).copied().unwrap_or(now + LONG_WORK),
+            Some(known) => known.get(client).copied().unwrap_or(now + REQUEST_TIME),
             None => now,
         };
         let work = BTreeMap::from_iter(clients.iter().map(|client| (*client, long_from(client))));
@@ -56,14 +53,14 @@ impl HoldPlan {
             return Some(Hold::ToDeadline);
         }
         // The clients need a moment between a failed hold and the last one.
-        let time = left.saturating_sub(HOLD_TIME + LONG_WORK).min(HOLD_TIME);
-        (!has_long_work && now >= self.not_before && time >= LONG_WORK)
-            .then_some(Hold::AtMost(time))
+        let has_time = left >= 2 * HOLD_TIME + REQUEST_TIME;
+        (!has_long_work && now >= self.not_before && has_time).then_some(Hold::AtMost(HOLD_TIME))
     }
 
-    /// Records that connections have outlasted a hold. The time until the next one doubles.
+    /// Records that work has outlasted a hold. Such work has until the deadline, but must not stall
+    /// the other clients again and again: with the default deadline, only the last hold follows.
     pub fn record_failure(&mut self, now: Instant) {
-        self.not_before = now + HOLD_TIME * (1 << self.failures.min(16));
+        self.not_before = now + HOLD_TIME * (8 << self.failures.min(16));
         (self.failures, self.long_from) = (self.failures + 1, None);
     }
 }
@@ -96,7 +93,7 @@ mod tests {
 
     #[test]
     fn work_that_never_ends_only_stops_the_others_for_the_last_seconds() {
-        assert_eq!(holds(75, |_| vec![1]), [(50, 75)]);
+        assert_eq!(holds(75, |_| vec![1]), [(65, 75)]);
         assert_eq!(holds(10, |_| vec![1]), [(0, 10)]);
     }
 
@@ -107,7 +104,7 @@ mod tests {
             ..30 => vec![1, 100 + step as u16 / 2],
             _ => vec![100 + step as u16 / 2],
         };
-        assert_eq!(holds(300, short_and_long)[0], (30, 55));
+        assert_eq!(holds(300, short_and_long)[0], (30, 40));
     }
 
     #[test]
@@ -115,7 +112,7 @@ mod tests {
         for deadline in 1..400 {
             let holds = holds(deadline, |_| vec![]);
             assert!(
-                holds.iter().all(|(start, end)| end - start <= 25),
+                holds.iter().all(|(start, end)| end - start <= 10),
                 "{holds:?}"
             );
             assert!(
@@ -123,6 +120,7 @@ mod tests {
                 "{holds:?}"
             );
         }
-        assert_eq!(holds(3000, |_| vec![]).len(), 8);
+        assert_eq!(holds(3000, |_| vec![]).len(), 7);
+        assert_eq!(holds(75, |_| vec![]), [(0, 10), (65, 75)]);
     }
 }

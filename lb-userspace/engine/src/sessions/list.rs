@@ -14,6 +14,19 @@ pub struct SessionAnswer {
     pub list: Option<Arc<SessionList>>,
     /// Why the list is missing or incomplete.
     pub problem: Option<String>,
+    /// If the question has failed: the last list before it.
+    pub earlier: Option<Arc<SessionList>>,
+}
+
+impl SessionAnswer {
+    /// Returns the result of a failed question that follows `previous`.
+    pub fn failed(why: String, previous: Option<&Self>) -> Self {
+        Self {
+            list: None,
+            problem: Some(why),
+            earlier: previous.and_then(|it| it.list.as_ref().or(it.earlier.as_ref()).cloned()),
+        }
+    }
 }
 
 /// The sessions of a server.
@@ -21,6 +34,8 @@ pub struct SessionAnswer {
 pub struct SessionList {
     /// A time before the question was sent.
     pub asked: Instant,
+    /// False if the list lacks the session that has asked, and so probably those of the clients.
+    pub has_own_session: bool,
     /// By the client's address and port. Without an address, the port alone identifies the session.
     states: BTreeMap<(Option<IpAddr>, u16), SessionState>,
 }
@@ -59,7 +74,11 @@ impl SessionList {
                 *known = state.max(*known);
             }
         }
-        Self { asked, states }
+        Self {
+            asked,
+            has_own_session: !own_hosts.is_empty(),
+            states,
+        }
     }
 
     /// Returns the state of the session that reaches the server from `source`.

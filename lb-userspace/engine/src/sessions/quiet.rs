@@ -1,13 +1,11 @@
 //! Finds out how long a connection has been quiet: no bytes are on their way in either direction.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use crate::durations::{REQUEST_TIME, WINDOW_PROBE_TIME};
 
 /// An answer of this many bytes may have filled the client's receive window.
 const LARGE_ANSWER: u32 = 32 << 10;
-
-/// Within this time, a server with bytes for a full window sends a window probe. The client's answer
-/// to the probe shows the zero window.
-const WINDOW_PROBE_TIME: Duration = Duration::from_secs(1);
 
 /// The state of a connection that has no bytes on their way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +15,14 @@ pub struct Silence {
     /// True if it is certain that the server spoke last. Otherwise, it may be working on a request, or
     /// the last request needs no answer, as MySQL's for closing a statement.
     pub is_answered: bool,
+}
+
+impl Silence {
+    /// A connection with a recent request, on which bytes may be on their way.
+    pub const IN_USE: Self = Self {
+        time: Duration::ZERO,
+        is_answered: false,
+    };
 }
 
 /// What the kernel program has stored about a connection.
@@ -40,23 +46,30 @@ pub struct FlowWatch {
     previous: Option<FlowSample>,
     /// What the client had acknowledged before its last request, if the watch is that old.
     answer_start: Option<u32>,
+    /// When a sample last showed a new request.
+    requested: Option<Instant>,
 }
 
 impl FlowWatch {
-    /// Adds the next sample. Returns `None` if bytes may be on their way.
-    pub fn update(&mut self, sample: FlowSample) -> Option<Silence> {
+    /// Adds the next sample. Returns `None` if bytes of an older request may be on their way.
+    pub fn update(&mut self, now: Instant, sample: FlowSample) -> Option<Silence> {
         if let Some(previous) = self.previous.replace(sample)
             && previous.server_expects != sample.server_expects
         {
             self.answer_start = Some(previous.client_expects);
+            self.requested = Some(now);
         }
         let is_small = |start| sample.client_expects.wrapping_sub(start) < LARGE_ANSWER;
         let is_delivered =
             self.answer_start.is_some_and(is_small) || sample.server_silence >= WINDOW_PROBE_TIME;
-        (is_delivered && sample.server_spoke_last != sample.client_spoke_last).then_some(Silence {
-            time: sample.server_silence,
-            is_answered: sample.server_spoke_last,
-        })
+        if is_delivered && sample.server_spoke_last != sample.client_spoke_last {
+            return Some(Silence {
+                time: sample.server_silence,
+                is_answered: sample.server_spoke_last,
+            });
+        }
+        let is_in_use = self.requested.is_some_and(|at| now < at + REQUEST_TIME);
+        is_in_use.then_some(Silence::IN_USE)
     }
 }
 
@@ -83,7 +96,7 @@ mod tests {
         let mut watch = FlowWatch::default();
         let results = samples
             .iter()
-            .map(|&sample| watch.update(sample))
+            .map(|&sample| watch.update(Instant::now(), sample))
             .map(|silence| silence.is_some_and(|it| it.is_answered && it.time >= quiet_time));
         results.fold(false, |_, is_quiet| is_quiet)
     }
@@ -131,13 +144,27 @@ mod tests {
     }
 
     #[test]
+    fn a_long_answer_is_no_steady_use() {
+        let (now, mut watch) = (Instant::now(), FlowWatch::default());
+        let mut update = |time, requests, parts| {
+            watch.update(
+                now + time,
+                answered(requests, parts * LARGE_ANSWER, QUIET_TIME),
+            )
+        };
+        assert_eq!(update(Duration::ZERO, 0, 0), None);
+        assert_eq!(update(Duration::ZERO, 9, 1), Some(Silence::IN_USE));
+        assert_eq!(update(REQUEST_TIME, 9, 2), None);
+    }
+
+    #[test]
     fn an_acknowledged_request_is_a_silence_without_an_answer() {
         let sample = FlowSample {
             client_spoke_last: true,
             server_spoke_last: false,
             ..answered(9, 0, LONG)
         };
-        let silence = FlowWatch::default().update(sample).unwrap();
+        let silence = FlowWatch::default().update(Instant::now(), sample).unwrap();
         assert_eq!((silence.time, silence.is_answered), (LONG, false));
     }
 }

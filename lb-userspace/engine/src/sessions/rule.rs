@@ -6,24 +6,7 @@ use std::time::{Duration, Instant};
 use lb_config::{PoolName, QuietTime, SessionState};
 
 use super::{SessionAnswer, SessionList, Silence};
-use crate::durations::STALE_SILENCE;
-
-/// The silence before an idle session is closed. A pool that has just tested a connection is about to
-/// use it.
-const IDLE_SILENCE: Duration = Duration::from_millis(50);
-/// The same if nothing is lost by waiting. Most jobs pause for less between their statements.
-const UNHURRIED_SILENCE: Duration = Duration::from_secs(10);
-/// The clocks of the data paths advance in jiffies of up to 10 ms.
-const CLOCK_MARGIN: Duration = Duration::from_millis(20);
-/// The last step before a reset: from this time before the deadline, the timer asks for less and less
-/// silence. So it takes the longest pauses first, which are most likely between two transactions.
-const LAST_STEP: Duration = Duration::from_secs(3);
-/// The timer asks for [`IDLE_SILENCE`] from this time before the deadline.
-const LAST_SECOND: Duration = Duration::from_secs(1);
-/// The silence that it asks for at first.
-const LONG_SILENCE: Duration = Duration::from_secs(2);
-/// The longest time between two questions.
-const QUESTION_INTERVAL_MAX: Duration = Duration::from_secs(2);
+use crate::durations::{LONG_SILENCE, REQUEST_TIME, SHORT_SILENCE, STALE_SILENCE};
 
 /// When the connections of a target are closed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,10 +15,20 @@ pub struct CloseRule {
     pub question: Option<Question>,
     /// For sessions about which the server says nothing.
     pub timer: Timer,
-    /// The silence before an idle session is closed.
-    idle_silence: Duration,
-    /// True if only the work that the server reports stays.
-    spares_only_work: bool,
+    pace: Pace,
+}
+
+/// When a session is closed that the server calls idle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pace {
+    /// After this silence.
+    After(Duration),
+    /// After a silence that shrinks from [`LONG_SILENCE`] to [`SHORT_SILENCE`] before this time.
+    Until(Instant),
+    /// After [`SHORT_SILENCE`], or without a silence if it is in steady use.
+    Hurried,
+    /// At once. So is each other session that the server does not report as running work.
+    Unfit,
 }
 
 /// The server that is asked which sessions are idle.
@@ -56,7 +49,7 @@ pub enum Timer {
     Off,
     /// In the last seconds before this deadline, at which it would be reset.
     Before(Instant),
-    /// After this silence, which the operator has written.
+    /// After this silence.
     After(Duration),
 }
 
@@ -67,48 +60,67 @@ impl CloseRule {
         question: Option<Question>,
         deadline: Option<Instant>,
     ) -> Option<Self> {
-        let timer = match quiet_time {
-            QuietTime::Off => return None,
-            QuietTime::Auto => deadline.map_or(Timer::Off, Timer::Before),
-            QuietTime::After(time) => Timer::After(time),
+        let (timer, pace) = match (quiet_time, deadline) {
+            (QuietTime::Off, _) => return None,
+            (QuietTime::Auto, None) => (Timer::Off, Pace::Hurried),
+            (QuietTime::Auto, Some(deadline)) => (Timer::Before(deadline), Pace::Until(deadline)),
+            (QuietTime::After(time), _) => (Timer::After(time), Pace::After(time)),
         };
         (question.is_some() || timer != Timer::Off).then_some(Self {
             question,
             timer,
-            idle_silence: match timer {
-                Timer::After(time) => time,
-                Timer::Off | Timer::Before(_) => IDLE_SILENCE,
-            },
-            spares_only_work: false,
+            pace,
         })
     }
 
     /// Returns the rule for a server that lags.
-    pub(crate) fn stale(quiet_time: QuietTime, question: Option<Question>) -> Option<Self> {
+    pub fn stale(quiet_time: QuietTime, question: Option<Question>) -> Option<Self> {
         match quiet_time {
             QuietTime::Auto => Some(Self {
-                idle_silence: IDLE_SILENCE,
-                ..Self::new(QuietTime::After(STALE_SILENCE), question, None)?
+                question,
+                timer: Timer::After(STALE_SILENCE),
+                pace: Pace::Hurried,
             }),
             _ => Self::new(quiet_time, question, None),
         }
     }
 
-    /// Returns the rule for an unfit server, or `None` if the server is not asked.
-    pub(crate) fn unfit(quiet_time: QuietTime, question: Option<Question>) -> Option<Self> {
-        Some(Self {
-            spares_only_work: true,
-            ..Self::new(quiet_time, Some(question?), None)?
+    /// Returns the rule for an unfit server, which only keeps the work that it reports as running. If
+    /// this returns `None`, the caller must reset the connections.
+    pub fn unfit(quiet_time: QuietTime, question: Option<Question>) -> Option<Self> {
+        (question.is_some() && quiet_time != QuietTime::Off).then_some(Self {
+            question,
+            timer: Timer::Off,
+            pace: Pace::Unfit,
         })
     }
 
-    /// Returns the rule that spares the sessions in steady use. Between two statements, a job can have
-    /// state that no server reports, such as a held cursor.
-    pub(crate) fn unhurried(self) -> Self {
-        Self {
-            idle_silence: UNHURRIED_SILENCE,
-            ..self
+    /// Returns the rule that spares the sessions in use. Between two statements, a job can have state
+    /// that no server reports, such as a held cursor.
+    pub(crate) fn unhurried(mut self) -> Self {
+        self.pace = Pace::After(match self.pace {
+            Pace::After(time) => time.max(LONG_SILENCE),
+            _ => LONG_SILENCE,
+        });
+        self
+    }
+
+    /// Returns the rule for a pause, in which new connections wait for the open ones.
+    pub(crate) const fn hurried(mut self) -> Self {
+        if let Pace::Until(_) = self.pace {
+            self.pace = Pace::Hurried;
         }
+        self
+    }
+
+    /// Returns the rule for a rebalance that begins `now`. It closes the least used sessions first, and
+    /// interrupts none.
+    #[must_use]
+    pub fn for_rebalance(mut self, now: Instant) -> Self {
+        if self.pace == Pace::Hurried {
+            self.pace = Pace::Until(now + LONG_SILENCE);
+        }
+        self
     }
 
     /// Returns the state of a connection in `list`. `source` is the address from which it reaches the
@@ -127,40 +139,85 @@ impl CloseRule {
         addresses: [SocketAddr; 2],
         silence: Silence,
     ) -> bool {
-        let list = answer.and_then(|answer| answer.list.as_deref());
-        let has_failed = answer.is_some() && list.is_none();
         // A request since the question may have begun a transaction.
-        let list = list.filter(|list| {
-            silence.time >= now.saturating_duration_since(list.asked) + CLOCK_MARGIN
-        });
-        match list.map(|list| self.state_in(list, addresses)) {
-            Some(SessionState::Idle) => silence.time >= self.idle_silence,
-            None if self.question.is_some() && !has_failed => false,
-            Some(SessionState::Unknown | SessionState::Subscription) | None
-                if self.spares_only_work =>
-            {
-                silence.time >= self.idle_silence
-            }
-            Some(SessionState::Unknown) | None => {
+        let is_current = |list: &SessionList| silence.covers(list, now);
+        match self.word(now, answer, addresses, silence, is_current) {
+            Some(state) if self.pace == Pace::Unfit => !is_work(state),
+            Some(SessionState::Idle) => match self.pace {
+                Pace::After(time) => silence.time >= time,
+                Pace::Until(end) => silence.time >= silence_before(end, now),
+                Pace::Hurried | Pace::Unfit => true,
+            },
+            Some(SessionState::Unknown) => {
                 let needed = self.silence_for_timer(now);
                 silence.is_answered && needed.is_some_and(|time| silence.time >= time)
             }
-            Some(_) => false,
+            _ => false,
         }
+    }
+
+    /// Returns true if a connection in steady use is closed now, by a rule that applies `since` this
+    /// time. No answer is ever current for such a connection, so it may lose one request.
+    pub fn interrupts(
+        &self,
+        now: Instant,
+        since: Instant,
+        answer: Option<&SessionAnswer>,
+        addresses: [SocketAddr; 2],
+        silence: Silence,
+    ) -> bool {
+        // The time of the question counts, so that the connection ends right after an answer.
+        let is_due = |list: &SessionList| match (self.pace, self.timer) {
+            (Pace::Unfit, _) => true,
+            _ if now >= list.asked + REQUEST_TIME => false,
+            (Pace::Hurried, _) if list.asked >= since + REQUEST_TIME => true,
+            (_, Timer::Before(deadline)) => silence_before(deadline, list.asked) == SHORT_SILENCE,
+            _ => false,
+        };
+        match self.word(now, answer, addresses, silence, is_due) {
+            Some(state) if self.pace == Pace::Unfit => !is_work(state),
+            state => state == Some(SessionState::Idle),
+        }
+    }
+
+    /// Returns true if a pause need not wait for a session in this state, however much it is used.
+    pub fn ends_soon(&self, state: SessionState) -> bool {
+        self.pace == Pace::Hurried && state == SessionState::Idle
+    }
+
+    /// Returns what the server says about a connection, or `None` if the next answer must decide.
+    fn word(
+        &self,
+        now: Instant,
+        answer: Option<&SessionAnswer>,
+        addresses: [SocketAddr; 2],
+        silence: Silence,
+        is_usable: impl Fn(&SessionList) -> bool,
+    ) -> Option<SessionState> {
+        let Some(SessionAnswer { list, earlier, .. }) = answer else {
+            return self.question.is_none().then_some(SessionState::Unknown);
+        };
+        if let Some(list) = list {
+            return is_usable(list).then(|| self.state_in(list, addresses));
+        }
+        // A busy server misses an answer now and then. Its last word on work stays true while the
+        // session is silent, and otherwise counts for a few more questions.
+        let earlier = earlier.as_deref();
+        let earlier =
+            earlier.filter(|list| silence.covers(list, now) || now < list.asked + 3 * LONG_SILENCE);
+        let state = earlier.map(|list| self.state_in(list, addresses));
+        state.max(Some(SessionState::Unknown))
     }
 
     /// Returns the silence that the timer asks for, or `None` if it does not run.
     fn silence_for_timer(&self, now: Instant) -> Option<Duration> {
-        let left = match self.timer {
-            Timer::Off => return None,
-            Timer::After(time) => return Some(time),
-            Timer::Before(deadline) => deadline.saturating_duration_since(now),
-        };
-        let share = left
-            .saturating_sub(LAST_SECOND)
-            .div_duration_f64(LAST_STEP - LAST_SECOND);
-        let range = LONG_SILENCE.div_duration_f64(IDLE_SILENCE);
-        (left <= LAST_STEP).then(|| IDLE_SILENCE.mul_f64(range.powf(share)))
+        match self.timer {
+            Timer::Off => None,
+            Timer::After(time) => Some(time),
+            Timer::Before(deadline) => {
+                (now + LONG_SILENCE >= deadline).then(|| silence_before(deadline, now))
+            }
+        }
     }
 
     /// Returns the time until the connections need another sample. Each answer needs one, too.
@@ -170,23 +227,43 @@ impl CloseRule {
         match self.timer {
             Timer::Off => None,
             Timer::After(time) => Some(interval(time)),
-            Timer::Before(_) => Some(self.until_last_step(now).max(interval(IDLE_SILENCE))),
+            Timer::Before(_) => Some(self.until_last_step(now).max(interval(SHORT_SILENCE))),
         }
     }
 
     /// Returns the time until the next question, in a drain of this `age`. Most sessions are closed
     /// after a few questions, and the others can stay for hours.
     pub fn next_question(&self, now: Instant, age: Duration) -> Duration {
-        let interval = (age / 50).min(QUESTION_INTERVAL_MAX);
+        let interval = (age / 50).min(LONG_SILENCE / 2);
         interval.min(self.until_last_step(now))
     }
 
     fn until_last_step(&self, now: Instant) -> Duration {
         match self.timer {
-            Timer::Before(deadline) => deadline.saturating_duration_since(now + LAST_STEP),
+            Timer::Before(deadline) => deadline.saturating_duration_since(now + LONG_SILENCE),
             Timer::Off | Timer::After(_) => Duration::MAX,
         }
     }
+}
+
+impl Silence {
+    /// Returns true if the silence began before the question for `list`, which is then still true.
+    fn covers(self, list: &SessionList, now: Instant) -> bool {
+        self.time >= now.saturating_duration_since(list.asked) + SHORT_SILENCE
+    }
+}
+
+/// Returns true for a statement, a transaction or a lock.
+fn is_work(state: SessionState) -> bool {
+    state >= SessionState::Lock
+}
+
+/// Returns the silence that a connection needs `now`, if it must be closed by `end`. The longest pauses
+/// are taken first, because they are most likely between two requests.
+fn silence_before(end: Instant, now: Instant) -> Duration {
+    let left = end.saturating_duration_since(now).min(LONG_SILENCE);
+    let share = left.div_duration_f64(LONG_SILENCE);
+    left.mul_f64(share).max(SHORT_SILENCE)
 }
 
 #[cfg(test)]
@@ -214,22 +291,19 @@ mod tests {
             server: "10.0.0.1:5432".parse().unwrap(),
             sees_client: false,
         });
-        let idle_silence = match timer {
-            Timer::After(time) => time,
-            Timer::Off | Timer::Before(_) => IDLE_SILENCE,
+        let (quiet_time, deadline) = match timer {
+            Timer::Off => (QuietTime::Auto, None),
+            Timer::Before(deadline) => (QuietTime::Auto, Some(deadline)),
+            Timer::After(time) => (QuietTime::After(time), None),
         };
-        CloseRule {
-            spares_only_work: false,
-            question,
-            timer,
-            idle_silence,
-        }
+        CloseRule::new(quiet_time, question, deadline).unwrap()
     }
 
     fn listing(asked: Instant, state: SessionState) -> SessionAnswer {
-        let list = Some(Arc::new(SessionList::new(asked, [(SOURCE, state)], 1)));
-        let problem = None;
-        SessionAnswer { list, problem }
+        SessionAnswer {
+            list: Some(Arc::new(SessionList::new(asked, [(SOURCE, state)], 1))),
+            ..SessionAnswer::default()
+        }
     }
 
     fn permits(
@@ -247,12 +321,12 @@ mod tests {
         fn before_the_last_step_only_a_confirmed_session_is_closed(
             state in prop::sample::select(SessionState::ALL),
             (age, silence) in (0..300_u64, 0..400_u64),
-            left in prop::option::of(3001..9000_u64),
+            left in prop::option::of(4001..9000_u64),
         ) {
             let asked = Instant::now();
             let now = asked + ms(age);
-            let rule = rule(left.map_or(Timer::Off, |left| Timer::Before(now + ms(left))));
-            let is_confirmed = state == SessionState::Idle && silence >= 50.max(age + 20);
+            let rule = rule(left.map_or(Timer::Off, |left| Timer::Before(now + ms(left)))).hurried();
+            let is_confirmed = state == SessionState::Idle && silence >= age + 50;
             let answer = listing(asked, state);
             prop_assert_eq!(permits(&rule, now, Some(&answer), ms(silence)), is_confirmed);
             for answer in [None, Some(&SessionAnswer::default())] {
@@ -262,11 +336,62 @@ mod tests {
     }
 
     #[test]
-    fn without_a_hurry_a_session_in_steady_use_stays() {
-        let (now, rule) = (Instant::now(), rule(Timer::Off).unhurried());
+    fn without_a_hurry_a_request_may_pause_between_its_statements() {
+        let now = Instant::now();
         let answer = listing(now, SessionState::Idle);
-        let is_closed = [9900, 10_000].map(|pause| permits(&rule, now, Some(&answer), ms(pause)));
-        assert_eq!(is_closed, [false, true]);
+        for rule in [
+            rule(Timer::Before(now + ms(600_000))),
+            rule(Timer::Off).unhurried(),
+            rule(Timer::After(ms(200))).unhurried(),
+            rule(Timer::Off).for_rebalance(now),
+        ] {
+            let is_closed = [3900, 4000].map(|pause| permits(&rule, now, Some(&answer), ms(pause)));
+            assert_eq!(is_closed, [false, true], "{rule:?}");
+        }
+    }
+
+    #[test]
+    fn steady_use_is_only_interrupted_in_a_hurry_and_if_the_server_reports_no_work() {
+        let since = Instant::now();
+        let (drain, question) = (
+            rule(Timer::Before(since + ms(9000))),
+            rule(Timer::Off).question,
+        );
+        let stale = CloseRule::stale(QuietTime::Auto, question.clone()).unwrap();
+        let unfit = CloseRule::unfit(QuietTime::Auto, question).unwrap();
+        for (rule, if_idle, if_unknown) in [
+            (drain.clone(), Some(86), None),
+            (drain.hurried(), Some(10), None),
+            (stale, Some(10), None),
+            (unfit, Some(0), Some(0)),
+            (rule(Timer::Off).unhurried(), None, None),
+            (rule(Timer::Off).for_rebalance(since), None, None),
+            (rule(Timer::After(ms(200))).hurried(), None, None),
+        ] {
+            let tenths = |state| {
+                (0..90).find(|tenths| {
+                    let now = since + ms(100 * tenths);
+                    let answer = listing(now, state);
+                    rule.interrupts(now, since, Some(&answer), addresses(), Silence::IN_USE)
+                })
+            };
+            let states = [
+                SessionState::Idle,
+                SessionState::Unknown,
+                SessionState::Lock,
+            ];
+            assert_eq!(states.map(tenths), [if_idle, if_unknown, None], "{rule:?}");
+        }
+    }
+
+    #[test]
+    fn reported_work_outlasts_a_failed_question() {
+        let (asked, rule) = (Instant::now(), rule(Timer::After(ms(200))));
+        let fail = |last| SessionAnswer::failed("timeout".to_owned(), Some(&last));
+        let answer = fail(fail(listing(asked, SessionState::Transaction)));
+        let is_closed = |age, pause| permits(&rule, asked + ms(age), Some(&answer), ms(pause));
+        assert!(!is_closed(5000, 300) && !is_closed(60_000, 61_000));
+        assert!(is_closed(60_000, 300));
     }
 
     #[test]
@@ -292,8 +417,8 @@ mod tests {
         let closed_after =
             |pause| (0..90).find(|tenths| permits(&rule, now + ms(100 * tenths), None, ms(pause)));
         let tenths = [60_000, 1000, 300, 51, 49].map(closed_after);
-        assert_eq!(tenths, [Some(60), Some(64), Some(71), Some(80), None]);
-        assert_eq!(rule.next_sample(now), Some(ms(6000)));
+        assert_eq!(tenths, [Some(50), Some(70), Some(80), Some(86), None]);
+        assert_eq!(rule.next_sample(now), Some(ms(5000)));
         assert_eq!(rule.next_sample(now + ms(6000)), Some(ms(10)));
         assert_eq!(rule.next_question(now + ms(6000), ms(600_000)), ms(0));
     }

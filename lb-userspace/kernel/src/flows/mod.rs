@@ -6,6 +6,7 @@
 //! which connections have expired (`sweep`), and the kernel program removes them, so that open
 //! connections are counted in one place.
 
+mod closed;
 mod cpu_meter;
 mod known_peers;
 mod list;
@@ -32,6 +33,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+pub use closed::ClosedFlows;
 pub use cpu_meter::Cost;
 pub use known_peers::KnownPeers;
 use lb_api::UnconfirmedResets;

@@ -4,8 +4,9 @@
 //! individually. The sweep also removes the connection.
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, mem, thread};
 
 use lb_common::tables::flow::{Direction, Flow, FlowKey, Progress};
@@ -13,15 +14,17 @@ use lb_common::tables::pending_header::PendingHeader;
 use lb_common::tables::replication::{ReplicaMark, reported_progress};
 use lb_common::tables::target::{Generation, Target};
 use lb_common::wire::addr::{Ipv4, Ipv6};
-use lb_engine::sessions::{FlowSample, FlowWatch};
+use lb_engine::durations::SHORT_SILENCE;
+use lb_engine::sessions::{FlowSample, FlowWatch, Silence};
 use lb_host::network::frame_socket::FrameSocket;
 
+use super::closed::ClosedFlows;
 use super::known_peers::KnownPeers;
 use super::outbox::{Outbox, Sender};
 use super::probes::add_fins;
 use super::table::{FamilyFlows, FlowMaps, Generations};
 use crate::clock;
-use crate::quiet::{QuietOrder, QuietOrders};
+use crate::quiet::QuietOrders;
 use crate::tables::{Family, socket_address};
 
 /// How long connections are held. A run of the kernel program takes about a microsecond, so each run
@@ -36,6 +39,7 @@ pub struct QuietFlows {
     table: FlowMaps,
     sender: Sender,
     peers: Arc<KnownPeers>,
+    closed: Arc<ClosedFlows>,
     v4: Watches<Ipv4>,
     v6: Watches<Ipv6>,
 }
@@ -45,11 +49,16 @@ impl QuietFlows {
     ///
     /// # Errors
     /// A socket cannot be opened.
-    pub fn new(table: FlowMaps, peers: Arc<KnownPeers>) -> io::Result<Self> {
+    pub fn new(
+        table: FlowMaps,
+        peers: Arc<KnownPeers>,
+        closed: Arc<ClosedFlows>,
+    ) -> io::Result<Self> {
         Ok(Self {
             table,
             sender: Sender::new(FrameSocket::open()?)?,
             peers,
+            closed,
             v4: Watches(HashMap::new()),
             v6: Watches(HashMap::new()),
         })
@@ -70,8 +79,9 @@ impl QuietFlows {
     pub(crate) fn close_quiet(&mut self, orders: &QuietOrders) {
         let table = &self.table;
         let output = (&self.sender, &*self.peers);
-        self.v4.close_quiet((table, &table.v4), orders, output);
-        self.v6.close_quiet((table, &table.v6), orders, output);
+        let v4 = self.v4.close_quiet((table, &table.v4), orders, output);
+        let v6 = self.v6.close_quiet((table, &table.v6), orders, output);
+        self.closed.add(v4, v6);
     }
 }
 
@@ -86,11 +96,10 @@ struct Watch<A> {
 }
 
 impl<A: Family> Watch<A> {
-    /// Adds a sample. Returns true if `order` permits to close the connection.
-    fn update(&mut self, key: &FlowKey<A>, sample: FlowSample, order: &QuietOrder) -> bool {
+    /// Returns the client, and the source that the server sees.
+    fn addresses(&self, key: &FlowKey<A>) -> [SocketAddr; 2] {
         let keys = [*key, self.flow.rewritten_key(key, &self.target)];
-        let addresses = keys.map(|key| socket_address(key.source, key.source_port));
-        order.permits(addresses, self.rule.update(sample))
+        keys.map(|key| socket_address(key.source, key.source_port))
     }
 
     /// Returns the state of the connection, or `None` if this balancer cannot close it, or if its
@@ -125,6 +134,11 @@ fn is_open_here<A: Family>(forward: &Flow<A>) -> bool {
         && PendingHeader::of_flow(forward).is_none()
 }
 
+/// Returns true if another balancer forwards the connection, and no end has begun to close it.
+fn is_open_elsewhere<A: Family>(forward: &Flow<A>) -> bool {
+    reported_progress(forward.progress()) == Progress(0) && ReplicaMark::of(forward).is_some()
+}
+
 impl<A: Family> Watches<A> {
     fn search(
         &mut self,
@@ -140,7 +154,7 @@ impl<A: Family> Watches<A> {
             for &(key, flow) in entries {
                 if flow.direction() == Direction::Reply
                     || !orders.contains_key(&flow.target())
-                    || !is_open_here(&flow)
+                    || !(is_open_here(&flow) || is_open_elsewhere(&flow))
                     || generations.is_stale(&flow)?
                 {
                     continue;
@@ -158,36 +172,56 @@ impl<A: Family> Watches<A> {
         Ok(())
     }
 
+    /// Returns the keys of the connections that it has closed.
     fn close_quiet(
         &mut self,
         (table, flows): (&FlowMaps, &FamilyFlows<A>),
         orders: &QuietOrders,
         (sender, peers): (&Sender, &KnownPeers),
-    ) {
-        let mut quiet = Vec::new();
+    ) -> Vec<FlowKey<A>> {
+        let (mut quiet, mut in_use, mut closed) = (Vec::new(), Vec::new(), Vec::new());
         self.0.retain(|key, watch| {
             let order = orders.get(&watch.flow.target());
-            let order = order.filter(|order| order.remaining() > 0);
-            let sample = watch.sample(flows, key, watch.flow.generation);
-            let Some((order, sample)) = order.zip(sample) else {
+            let Some(order) = order.filter(|order| order.remaining() > 0) else {
                 return false;
             };
-            if watch.update(key, sample, order) {
-                quiet.push((*key, order));
+            let Some(sample) = watch.sample(flows, key, watch.flow.generation) else {
+                let is_replica = matches!(flows.flow(key), Ok(Some(it)) if is_open_elsewhere(&it));
+                if is_replica {
+                    order.count_replica(watch.addresses(key));
+                }
+                return is_replica;
+            };
+            let silence = watch.rule.update(Instant::now(), sample);
+            match order.permits(watch.addresses(key), silence) {
+                true if silence == Some(Silence::IN_USE) => in_use.push((*key, order)),
+                true => quiet.push((*key, order)),
+                false => {}
             }
             true
         });
-        for batch in quiet.chunks(BATCH) {
+        // The server's word on connections in use is soon out of date, so they come first.
+        let in_use = (!in_use.is_empty()).then_some((&in_use[..], true));
+        let quiet = quiet.chunks(BATCH).map(|batch| (batch, false));
+        for (batch, is_in_use) in in_use.into_iter().chain(quiet) {
             let mut generations = Generations::of(&table.generations);
             let mut held = Vec::new();
             for (key, order) in batch {
-                let watch = &self.0[key];
+                let Watch { flow, target, .. } = &self.0[key];
                 // The packets of a stale connection must be answered with a RST without delay.
-                if order.remaining() > 0 && generations.is_stale(&watch.flow).is_ok_and(|is| !is) {
-                    let keys = [*key, watch.flow.pair_key(key, &watch.target)];
-                    flows.replace_generation(&keys, watch.flow.generation, Generation::HELD);
-                    held.push((keys, order));
+                if order.remaining() > 0 && generations.is_stale(flow).is_ok_and(|is| !is) {
+                    flows.replace_generation(&[*key], flow.generation, Generation::HELD);
+                    held.push(([*key, flow.pair_key(key, target)], order));
                 }
+            }
+            if is_in_use {
+                // No further request passes. The last answer still reaches the client, whose ACK then
+                // gives the number for the FIN.
+                thread::sleep(SHORT_SILENCE * 3 / 2);
+            }
+            for ([key, reply_key], _) in &held {
+                let generation = self.0[key].flow.generation;
+                flows.replace_generation(&[*reply_key], generation, Generation::HELD);
             }
             // A CPU may have read the old generation, and not have stored its packet yet. Without
             // this pause, that request would reach the server, and its client would get a FIN.
@@ -197,8 +231,15 @@ impl<A: Family> Watches<A> {
                     continue;
                 };
                 let sample = watch.sample(flows, key, Generation::HELD);
-                if sample.is_some_and(|sample| watch.update(key, sample, order)) && order.take_one()
-                {
+                let is_quiet = sample.is_some_and(|sample| {
+                    if is_in_use {
+                        return sample.server_spoke_last && sample.server_silence >= SHORT_SILENCE;
+                    }
+                    let silence = watch.rule.update(Instant::now(), sample);
+                    silence != Some(Silence::IN_USE) && order.permits(watch.addresses(key), silence)
+                });
+                if is_quiet && order.take_one() {
+                    closed.push(*key);
                     flows.mark_closed_quietly(keys);
                     // From now on, a request fails, so the FINs must not wait for the other connections.
                     let mut outbox = Outbox::default();
@@ -210,5 +251,6 @@ impl<A: Family> Watches<A> {
                 }
             }
         }
+        closed
     }
 }

@@ -10,6 +10,7 @@ use std::time::Instant;
 use lb_api::BusySessions;
 use lb_common::tables::target::TargetId;
 use lb_config::SessionState;
+use lb_engine::durations::LONG_SILENCE;
 use lb_engine::sessions::{CloseRule, SessionAnswer, Silence};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -23,6 +24,7 @@ pub type QuietOrders = BTreeMap<TargetId, Arc<QuietOrder>>;
 pub struct QuietOrder {
     /// When a connection is closed.
     pub rule: CloseRule,
+    since: Instant,
     remaining: AtomicU64,
     knowledge: Mutex<Knowledge>,
     answered: Notify,
@@ -32,10 +34,21 @@ pub struct QuietOrder {
 #[derive(Debug, Default)]
 struct Knowledge {
     answer: Option<SessionAnswer>,
+    /// When `busy` was last counted.
+    counted: Option<Instant>,
     /// The connections that were looked up in `answer`, by their source.
     states: HashMap<SocketAddr, SessionState>,
     /// The counts for the previous answer, in which all connections were looked up.
     busy: BusySessions,
+}
+
+impl Knowledge {
+    fn look_up(&mut self, rule: &CloseRule, addresses: [SocketAddr; 2]) {
+        if let Some(list) = self.answer.as_ref().and_then(|it| it.list.as_ref()) {
+            let state = rule.state_in(list, addresses);
+            self.states.insert(addresses[1], state);
+        }
+    }
 }
 
 impl QuietOrder {
@@ -44,6 +57,7 @@ impl QuietOrder {
     pub fn new(rule: CloseRule, count: u64) -> Arc<Self> {
         Arc::new(Self {
             rule,
+            since: Instant::now(),
             remaining: AtomicU64::new(count),
             knowledge: Mutex::default(),
             answered: Notify::new(),
@@ -55,12 +69,26 @@ impl QuietOrder {
     /// without a `silence`. `addresses` are the client, and the source that the server sees.
     pub fn permits(&self, addresses: [SocketAddr; 2], silence: Option<Silence>) -> bool {
         self.sampled.notify_one();
-        let Knowledge { answer, states, .. } = &mut *self.knowledge.lock();
-        if let Some(list) = answer.as_ref().and_then(|answer| answer.list.as_ref()) {
-            states.insert(addresses[1], self.rule.state_in(list, addresses));
+        let mut knowledge = self.knowledge.lock();
+        knowledge.look_up(&self.rule, addresses);
+        let (rule, answer, now) = (&self.rule, knowledge.answer.as_ref(), Instant::now());
+        silence.is_some_and(|silence| {
+            rule.permits(now, answer, addresses, silence)
+                || rule.interrupts(now, self.since, answer, addresses, silence)
+        })
+    }
+
+    /// Counts a connection of another balancer, so that a pause knows what it waits for. This causes few
+    /// questions, because MariaDB would give that balancer stale answers.
+    pub(crate) fn count_replica(&self, addresses: [SocketAddr; 2]) {
+        let mut knowledge = self.knowledge.lock();
+        knowledge.look_up(&self.rule, addresses);
+        if knowledge
+            .counted
+            .is_none_or(|at| at.elapsed() >= LONG_SILENCE)
+        {
+            self.sampled.notify_one();
         }
-        let (rule, answer) = (&self.rule, answer.as_ref());
-        silence.is_some_and(|silence| rule.permits(Instant::now(), answer, addresses, silence))
     }
 
     /// Waits until a connection is sampled, so that a server without connections is not asked. Returns
@@ -83,6 +111,7 @@ impl QuietOrder {
             .states
             .drain()
             .for_each(|(_, state)| busy.count(state));
+        knowledge.counted = knowledge.answer.is_some().then(Instant::now);
         (knowledge.answer, knowledge.busy) = (Some(answer), busy);
         drop(knowledge);
         self.answered.notify_waiters();

@@ -17,7 +17,8 @@ use lb_host::process::host_events::HostEvents;
 use lb_kernel::events;
 use lb_kernel::firewall::{BlockedClients, ConntrackCleaner, Detours, Gate};
 use lb_kernel::flows::{
-    FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, QuietFlows, Sweep, Urgency,
+    ClosedFlows, FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, QuietFlows, Sweep,
+    Urgency,
 };
 use lb_kernel::link_mtus::LinkMtus;
 use lb_kernel::load::{Datapath, Extension, Needs};
@@ -129,7 +130,9 @@ impl KernelPath {
             installed.targets.keys().copied(),
         )?;
         let quiet_sockets = QuietSockets::new(SocketTable::open(&datapath)?);
-        let quiet_closer = QuietFlows::new(FlowMaps::open(&datapath)?, Arc::clone(&known_peers))
+        let closed = Arc::new(ClosedFlows::new(FlowMaps::open(&datapath)?));
+        let table = FlowMaps::open(&datapath)?;
+        let quiet_closer = QuietFlows::new(table, Arc::clone(&known_peers), Arc::clone(&closed))
             .and_then(|flows| QuietCloser::start(flows, quiet_sockets))
             .map_err(io_error("start the thread that closes quiet connections"))?;
         let flow_sweeper = {
@@ -183,6 +186,7 @@ impl KernelPath {
             events_received,
             Arc::clone(&flow_sweeper),
             last_sweep,
+            closed,
         )?;
         let path = Self {
             blocked_clients,

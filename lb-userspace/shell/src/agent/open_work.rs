@@ -82,11 +82,15 @@ async fn add_open_work(
             time: Duration::from_millis(connection.idle_ms),
             is_answered: true,
         };
-        let permits = |rule: &CloseRule| rule.permits(now, answer.as_ref(), addresses, silence);
-        if !rule.as_ref().is_some_and(permits) {
+        let listed = rule.as_ref().zip(list);
+        let state = listed.map(|(rule, list)| rule.state_in(list, addresses));
+        let closes = |rule: &CloseRule| {
+            state.is_some_and(|state| rule.ends_soon(state))
+                || rule.permits(now, answer.as_ref(), addresses, silence)
+        };
+        if !rule.as_ref().is_some_and(closes) {
             work.clients.push(connection.client);
-            if let Some((rule, list)) = rule.as_ref().zip(list) {
-                let state = rule.state_in(list, addresses);
+            if let Some(state) = state {
                 work.sessions.count(state);
                 work.subscribers
                     .extend((state == SessionState::Subscription).then_some(connection.client));

@@ -12,10 +12,16 @@ use lb_engine::{Agent, Balancer, Refusal, TargetDescription};
 
 use crate::agent::data_paths::DataPaths;
 use crate::agent::run::RunError;
+use crate::agent::sessions::Sessions;
 use crate::peers::{AcceptedTarget, PeerLink, PeerRequest};
 
 /// Returns the input for [`Balancer::coordinate`].
-pub(super) fn read_round(paths: &DataPaths, agent: &Agent, host_concerns: Vec<Concern>) -> Round {
+pub(super) fn read_round(
+    paths: &DataPaths,
+    agent: &Agent,
+    sessions: &Sessions,
+    host_concerns: Vec<Concern>,
+) -> Round {
     let mut host = Status {
         host_concerns,
         ..Status::default()
@@ -31,16 +37,27 @@ pub(super) fn read_round(paths: &DataPaths, agent: &Agent, host_concerns: Vec<Co
                 || !paths.problems(agent.config()).is_empty(),
         },
         // If the counters cannot be read, all targets count until their deadline.
-        drained: drained_targets(paths, agent).unwrap_or_default(),
+        drained: drained_targets(paths, agent, sessions).unwrap_or_default(),
     }
 }
 
-fn drained_targets(paths: &DataPaths, agent: &Agent) -> Option<BTreeSet<TargetId>> {
-    let draining = agent.draining(Instant::now()).into_iter();
-    let mut targets: BTreeSet<_> = draining.map(|target| TargetId(target.id)).collect();
-    let open = paths.reader.open_connections(*targets.last()?).ok()?;
-    targets.retain(|id| open.get(id.0 as usize).is_none_or(|&open| open == 0));
-    Some(targets)
+fn drained_targets(
+    paths: &DataPaths,
+    agent: &Agent,
+    sessions: &Sessions,
+) -> Option<BTreeSet<TargetId>> {
+    let (draining, busy) = (agent.draining(Instant::now()), sessions.busy());
+    let last = draining.iter().map(|target| TargetId(target.id)).max()?;
+    let open = paths.reader.open_connections(last).ok()?;
+    let drained = draining.iter().filter(|target| {
+        let service = agent.config().services.get(&target.service);
+        let pause = service.and_then(|service| service.pause?.reset_at);
+        let busy = pause.and(busy.get(&TargetId(target.id)));
+        let spared = busy.map_or(0, |busy| busy.subscription);
+        open.get(target.id as usize)
+            .is_none_or(|&open| open <= spared)
+    });
+    Some(drained.map(|target| TargetId(target.id)).collect())
 }
 
 /// Answers a request of a replication thread.

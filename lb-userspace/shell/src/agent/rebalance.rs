@@ -74,8 +74,10 @@ impl MainLoop {
         let closing = steps
             .iter()
             .filter(|step| !request.dry_run && step.counts.to_close > 0);
-        let rules = closing
-            .filter_map(|step| Some((step.target, step.rule.clone()?, step.counts.to_close)));
+        let rules = closing.filter_map(|step| {
+            let rule = step.rule.clone()?.for_rebalance(std::time::Instant::now());
+            Some((step.target, rule, step.counts.to_close))
+        });
         let Some(orders) = self.start_rebalance_orders(rules.collect()) else {
             let service = &request.service;
             let why = format!(

@@ -288,7 +288,12 @@ impl MainLoop {
             return Ok(());
         }
         self.catch_up().await?;
-        let round = peers::read_round(&self.paths, self.engine.agent(), self.host_concerns());
+        let round = peers::read_round(
+            &self.paths,
+            self.engine.agent(),
+            &self.sessions,
+            self.host_concerns(),
+        );
         self.engine.coordinate(round, current_time());
         self.execute().await
     }

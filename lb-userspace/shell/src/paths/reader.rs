@@ -12,7 +12,9 @@ use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::Reason;
 use lb_config::{Hook, Limits};
 use lb_kernel::counters::{Counters, Counts, at_index};
-use lb_kernel::flows::{Connection, ConnectionFilter, ConnectionList, FlowSweeper, Sweep};
+use lb_kernel::flows::{
+    ClosedFlows, Connection, ConnectionFilter, ConnectionList, FlowSweeper, Sweep,
+};
 use lb_kernel::load::{Datapath, OpenError};
 use lb_kernel::queue::QueueReader;
 use lb_kernel::sockets::SocketTable;
@@ -37,6 +39,7 @@ pub struct KernelReader {
     flows_max: u64,
     pending_max: u64,
     counters: Counters,
+    closed: Arc<ClosedFlows>,
     /// Number of events that the kernel program reported before this agent started.
     events_before_start: u64,
     /// Number of events that this agent has received from the kernel program.
@@ -59,6 +62,7 @@ impl KernelReader {
         events_received: Arc<AtomicU64>,
         flow_sweeper: Arc<FlowSweeper>,
         last_sweep: Arc<Mutex<Arc<Sweep>>>,
+        closed: Arc<ClosedFlows>,
     ) -> Result<Self, OpenError> {
         let counters = Counters::open(datapath)?;
         let names = datapath.interfaces.iter().map(|i| i.name.as_str());
@@ -71,6 +75,7 @@ impl KernelReader {
             pending_max: datapath.pending_max.into(),
             events_before_start: counters.event_count().unwrap_or_default(),
             counters,
+            closed,
             events_received,
             max_events_dropped: AtomicU64::new(0),
             sockets: SocketTable::open(datapath)?,
@@ -222,7 +227,11 @@ impl PathReader {
         reasons: &[Reason],
         target: TargetId,
     ) -> io::Result<Counts> {
-        let mut counts = self.in_kernel(|kernel| kernel.counters.read(service, reasons, target))?;
+        let mut counts = self.in_kernel(|kernel| {
+            let mut counts = kernel.counters.read(service, reasons, target)?;
+            kernel.closed.subtract_from(&mut counts.open);
+            Ok(counts)
+        })?;
         self.proxy.policy().add_counts(&mut counts);
         Ok(counts)
     }
@@ -232,7 +241,11 @@ impl PathReader {
     /// # Errors
     /// The counters cannot be read.
     pub fn open_connections(&self, last: TargetId) -> io::Result<Vec<u64>> {
-        let mut open = self.in_kernel(|kernel| kernel.counters.open_connections(last))?;
+        let mut open = self.in_kernel(|kernel| {
+            let mut open = kernel.counters.open_connections(last)?;
+            kernel.closed.subtract_from(&mut open);
+            Ok(open)
+        })?;
         for (id, count) in self.proxy.policy().open_connections() {
             *at_index(&mut open, id.0) += count;
         }

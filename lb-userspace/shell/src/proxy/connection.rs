@@ -9,6 +9,7 @@ use lb_common::tables::flow::Tick;
 use lb_common::tables::log::EndKind;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::proxy_header::Header;
+use lb_engine::durations::SHORT_SILENCE;
 use lb_engine::sessions::Silence;
 use lb_kernel::clock;
 use lb_kernel::flows::{self, ConnectionState};
@@ -220,6 +221,8 @@ impl Connection {
             time: Duration::from_millis(last_active.milliseconds_before(clock::now())),
             is_answered: *last_speaker == End::Server,
         });
+        // A connection in steady use is not closed while its request is probably being answered.
+        let silence = silence.filter(|it| it.is_answered || it.time >= SHORT_SILENCE);
         let pause = order.rule.next_sample(Instant::now());
         self.quiet_sample_us = pause.map(|pause| context.now_us + pause.as_micros() as u64);
         order.permits([client.request.client, source], silence)

@@ -51,7 +51,7 @@ pub(super) struct Cluster<'a> {
     /// True if the login is only for the question for the sessions, because the checks need none.
     pub has_session_login: bool,
     /// Why the server does not say which sessions are idle.
-    pub session_problem: Option<String>,
+    pub session_problem: Option<grants::SessionProblem>,
     /// True if the server's certificate cannot be verified.
     pub needs_ca: bool,
     /// Why a configuration would not work, and what is needed.

@@ -87,6 +87,21 @@ fn psql_sessions_continue_when_the_active_balancer_fails() {
     wait("the VIP", || has_vip(0) != has_vip(1));
     let active = usize::from(has_vip(1));
 
+    // Neither balancer lets a pause wait for a subscriber, which the deadline would reset.
+    let mut subscriber = Session::start(lab.client(), (address::VIP, PORTS[0]).into());
+    assert_eq!(
+        subscriber.ask("grant pg_read_all_stats to lb; select 1 \\; listen jobs"),
+        "1"
+    );
+    for balancer in &balancers {
+        balancer
+            .lb(&["pause", "write", "--drain", "--wait"])
+            .unwrap();
+        balancer.lb(&["resume", "write"]).unwrap();
+    }
+    assert_eq!(subscriber.ask("select 2"), "2");
+    drop(subscriber);
+
     let mut sessions: Vec<Session> = PORTS
         .into_iter()
         .cycle()

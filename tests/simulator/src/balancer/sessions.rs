@@ -31,7 +31,7 @@ pub fn closed_by(rule: &CloseRule, now: Instant, answers: bool) -> impl Iterator
         let rows = rows.iter().map(|(source, state)| (&**source, *state));
         SessionAnswer {
             list: answers.then(|| Arc::new(SessionList::new(now, rows, 1))),
-            problem: None,
+            ..SessionAnswer::default()
         }
     });
     Work::ALL.into_iter().filter(move |&work| {
