@@ -12,7 +12,8 @@ use crate::step::{run, step};
 use crate::workspace::Workspace;
 
 /// The Debian packages with the servers, the compilers and the other libraries.
-const DEBIAN_PACKAGES: [&str; 9] = [
+const DEBIAN_PACKAGES: [&str; 10] = [
+    "curl",
     "patroni",
     "python3-etcd",
     "postgresql",

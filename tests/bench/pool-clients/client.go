@@ -8,12 +8,14 @@ import (
 	"fmt"
 	"math/rand"
 	"os"
+	"strconv"
 	"time"
 
 	_ "github.com/lib/pq"
 )
 
-const size, rate = 4, 20
+const newestWrite = `select (extract(epoch from now()) * 1000)::bigint,
+	coalesce(extract(epoch from max(at)) * 1000, 0)::bigint from requests`
 
 func main() {
 	host, port, work, settings, name := os.Args[2], os.Args[3], os.Args[4], os.Args[5], os.Args[6]
@@ -21,7 +23,16 @@ func main() {
 	if err != nil {
 		panic(err)
 	}
-	db.SetMaxOpenConns(size)
+	// The scoreboard sets the rate. Its pools keep their connections, and its reads show their age.
+	rate, err := strconv.ParseFloat(os.Getenv("RATE"), 64)
+	isScored := err == nil
+	if isScored {
+		db.SetMaxOpenConns(10)
+		db.SetMaxIdleConns(10)
+	} else {
+		rate = 20
+		db.SetMaxOpenConns(4)
+	}
 	query := "select $1::text, $2::int"
 	if work == "write" {
 		query = "insert into requests values ($1, $2)"
@@ -38,7 +49,13 @@ func main() {
 				return err
 			}
 			defer tx.Rollback()
-			if _, err := tx.Exec(query, name, number); err != nil {
+			if isScored && work == "read" {
+				var now, newest int64
+				if err := tx.QueryRow(newestWrite).Scan(&now, &newest); err != nil {
+					return err
+				}
+				fmt.Printf("read %d %d\n", now, newest)
+			} else if _, err := tx.Exec(query, name, number); err != nil {
 				return err
 			}
 			return tx.Commit()

@@ -42,7 +42,14 @@ def open_sqlalchemy():
 def open_psycopg_pool():
     from psycopg_pool import ConnectionPool
 
-    options = {"check": ConnectionPool.check_connection, "timeout": 60} if is_tuned else {}
+    def check(connection):
+        try:
+            ConnectionPool.check_connection(connection)
+        except Exception:
+            pool.check()
+            raise
+
+    options = {"check": check, "timeout": 60} if is_tuned else {}
     pool = ConnectionPool(f"postgresql{URL}", min_size=SIZE, open=True, **options)
 
     def send(number):

@@ -30,6 +30,9 @@ fn name(bench: Bench, options: &Options) -> String {
     if bench == Bench::Failover && options.patroni.is_some() {
         return failover::patroni::NAME.to_owned();
     }
+    if bench == Bench::Failover && options.scoreboard.is_some() {
+        return failover::pools::scoreboard::NAME.to_owned();
+    }
     if bench == Bench::Failover && options.pools.is_some() {
         return failover::pools::NAME.to_owned();
     }

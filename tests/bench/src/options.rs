@@ -42,7 +42,11 @@ pub struct Options {
     /// through lb and through HAProxy. Default: all kinds of work.
     #[arg(long, value_name = "WORK", num_args = 0.., require_equals = true, value_delimiter = ',', conflicts_with_all = ["scenarios", "patroni"])]
     pub pools: Option<Vec<Work>>,
-    /// Only for --pools: the number of rounds. Default: 10, and 1 with --quick.
+    /// Only for --pools: instead, compare lb and HAProxy in these incidents of Patroni, with pools at
+    /// 20 and at 500 requests a second. Default: all incidents.
+    #[arg(long, value_name = "INCIDENT", num_args = 0.., require_equals = true, value_delimiter = ',', requires = "pools", conflicts_with_all = ["default_settings", "quiet_time"])]
+    pub scoreboard: Option<Vec<Incident>>,
+    /// Only for --pools: the number of rounds. Default: 10, and 1 with --quick or --scoreboard.
     #[arg(long, value_name = "NUMBER", requires = "pools", value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: Option<u32>,
     /// Only for --pools: use the libraries' defaults instead of the settings in the manual.
@@ -164,12 +168,35 @@ pub enum Fault {
 /// Planned work on the servers of connection pools.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Work {
-    /// `patronictl switchover`, while the clients write.
+    /// A switchover of Patroni, while the clients write.
     PatroniSwitchover,
     /// `SENTINEL FAILOVER`, while the clients write.
     RedisSwitchover,
     /// Drain and restart each replica of Patroni, while the clients read.
     ReplicaRestart,
+}
+
+/// A row of the scoreboard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Incident {
+    /// A switchover within `lb pause --drain --switchover`.
+    PausedSwitchover,
+    /// A switchover without a command to the balancers.
+    Switchover,
+    /// SIGKILL for Patroni and PostgreSQL on the primary.
+    Crash,
+    /// The primary's host vanishes.
+    PowerLoss,
+    /// SIGKILL for the primary's Patroni, while PostgreSQL keeps running.
+    DeadPatroni,
+    /// etcd does not answer for 25 s.
+    LostEtcd,
+    /// No packet passes between the balancers and the servers for 5 s.
+    NetworkGap,
+    /// A replica replays nothing for 40 s, and is 32 MB behind.
+    LaggingReplica,
+    /// Each replica is drained and restarted.
+    RollingRestart,
 }
 
 /// A fault of a node.

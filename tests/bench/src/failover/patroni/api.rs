@@ -36,6 +36,11 @@ pub fn settled_primary(lab: &Lab) -> Option<usize> {
     is_settled.then_some(primary)
 }
 
+/// Returns true if the node `id` holds the lock.
+pub(crate) fn is_primary(lab: &Lab, id: usize) -> bool {
+    request(lab, id, "GET /primary", "", GET_TIMEOUT).is_ok()
+}
+
 /// Sends the request of `patronictl switchover` to the primary `id`.
 pub(super) fn switch_over(lab: &Lab, id: usize) -> Result<()> {
     let body = json!({ "leader": format!("n{id}") }).to_string();

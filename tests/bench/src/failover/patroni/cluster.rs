@@ -42,7 +42,7 @@ struct Node {
 #[derive(Debug)]
 pub(crate) struct Cluster {
     nodes: Vec<Node>,
-    _etcd: Process,
+    etcd: Process,
 }
 
 impl Cluster {
@@ -77,11 +77,11 @@ impl Cluster {
                     .transpose()?,
             });
         }
-        Ok(Self { nodes, _etcd: etcd })
+        Ok(Self { nodes, etcd })
     }
 
     /// Injects the fault into the primary `id`. A switchover returns when it is complete.
-    pub(super) fn inject(&mut self, lab: &Lab, fault: Fault, id: usize) -> Result<()> {
+    pub(crate) fn inject(&mut self, lab: &Lab, fault: Fault, id: usize) -> Result<()> {
         let node = &mut self.nodes[id - 1];
         match fault {
             Fault::Switchover => api::switch_over(lab, id),
@@ -90,7 +90,9 @@ impl Cluster {
                 // The processes of PostgreSQL are only known by their namespace. vip-manager is not
                 // part of this fault, so it starts again.
                 lab.node(id).kill_all()?;
-                node.vip_manager = Some(start_vip_manager(lab, id)?);
+                if let Some(vip_manager) = &mut node.vip_manager {
+                    *vip_manager = start_vip_manager(lab, id)?;
+                }
                 Ok(())
             }
             Fault::PowerLoss => {
@@ -100,13 +102,24 @@ impl Cluster {
         }
     }
 
+    /// Kills Patroni, but not PostgreSQL. The repair is that of [`Fault::Kill`].
+    pub(crate) fn kill_patroni(&mut self, id: usize) -> Result<()> {
+        self.nodes[id - 1].patroni.signal(Signal::KILL)
+    }
+
+    /// Sends a signal to etcd.
+    pub(crate) fn signal_etcd(&mut self, signal: Signal) -> Result<()> {
+        self.etcd.signal(signal)
+    }
+
     /// Starts what the fault has stopped.
-    pub(super) fn repair(&mut self, lab: &Lab, fault: Fault, id: usize) -> Result<()> {
+    pub(crate) fn repair(&mut self, lab: &Lab, fault: Fault, id: usize) -> Result<()> {
         let node = &mut self.nodes[id - 1];
         match fault {
             Fault::Switchover => return Ok(()),
             Fault::Stop => drop(node.patroni.terminate(TIMEOUT)?),
             Fault::Kill => {}
+            Fault::PowerLoss if node.vip_manager.is_none() => set_link(lab, id, "up")?,
             Fault::PowerLoss => {
                 // A host boots without the VIP.
                 let vip = format!("{MANAGED_VIP}/{}", address::PREFIX_LENGTH);
@@ -139,7 +152,7 @@ fn vip_manager_needs_v2() -> Result<bool> {
 }
 
 /// Returns the path of Patroni's configuration on a node.
-pub(crate) fn settings_file(lab: &Lab, id: usize) -> PathBuf {
+fn settings_file(lab: &Lab, id: usize) -> PathBuf {
     directory_of(lab, id).join("patroni.yml")
 }
 

@@ -17,9 +17,33 @@ use crate::failover::patroni::cluster::{self, API_PORT, NODES, third_host, third
 use crate::options::Options;
 
 /// The port of both balancers.
-pub(super) const PORT: u16 = 5000;
+const PORT: u16 = 5000;
 /// The name of the service, of the pool and of HAProxy's section.
 const NAME: &str = "db";
+
+/// A service of `lb`, and the section of HAProxy with the same name.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Service {
+    pub(super) name: &'static str,
+    pub(super) port: u16,
+    pub(super) writes: bool,
+}
+
+impl Service {
+    /// The services in the file of `lb init`.
+    pub(super) const OF_INIT: [Self; 2] = [
+        Self::new("write", PORT, true),
+        Self::new("read", PORT + 1, false),
+    ];
+
+    const fn new(name: &'static str, port: u16, writes: bool) -> Self {
+        Self { name, port, writes }
+    }
+
+    pub(super) const fn of(work: Work) -> Self {
+        Self::new(NAME, PORT, work.writes())
+    }
+}
 
 /// The balancer that a client uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +74,8 @@ pub(super) struct Balancers {
     pub(super) lb: Balancer,
     _haproxy: Process,
     haproxy_socket: PathBuf,
+    /// The service for switchovers, and the one for the drain of a replica.
+    services: [Service; 2],
 }
 
 impl Balancers {
@@ -58,7 +84,22 @@ impl Balancers {
             .quiet_time
             .map(|time| format!("quiet_time = '{time}ms'"));
         let toml = lb_toml(work, !options.without_login) + &quiet_time.unwrap_or_default();
-        let mut lb = Balancer::with_configuration(lab, &toml)?;
+        Self::with_files(lab, &toml, &haproxy_section(work), [Service::of(work); 2])
+    }
+
+    /// Starts `lb` with the file that `lb init` writes for the running Patroni cluster, at the VIP.
+    pub(super) fn from_init(lab: &Lab, has_login: bool) -> Result<Self> {
+        let mut init = Command::new(binaries::find("lb")?);
+        init.args(["init", &format!("patroni://{}", address::node(1))]);
+        if has_login {
+            init.args(["--user", "postgres"]);
+        }
+        let toml = output_of(lab, &mut init)?.replace("\"*:", &format!("\"{}:", address::VIP));
+        Self::with_files(lab, &toml, &tuned_haproxy_sections(), Service::OF_INIT)
+    }
+
+    fn with_files(lab: &Lab, toml: &str, sections: &str, services: [Service; 2]) -> Result<Self> {
+        let mut lb = Balancer::with_configuration(lab, toml)?;
         lb.start_process()?;
         let run = lab.run_directory();
         let (file, haproxy_socket) = (run.join("haproxy.cfg"), run.join("rival.sock"));
@@ -66,18 +107,20 @@ impl Balancers {
             "global\n stats socket {} level admin\n",
             haproxy_socket.display()
         );
-        fs::write(&file, global + &haproxy_section(work))?;
+        fs::write(&file, global + sections)?;
         let mut haproxy = Command::new("haproxy");
         haproxy.arg("-db").arg("-f").arg(file);
         Ok(Self {
             lb,
             _haproxy: third_namespace(lab).spawn(haproxy, &run.join("haproxy.log"))?,
             haproxy_socket,
+            services,
         })
     }
 
-    /// Returns true if both balancers send new connections to exactly these nodes.
-    pub(super) fn use_only(&self, nodes: &[usize]) -> bool {
+    /// Returns true if both balancers send new connections for writes only to `primary`, and those for
+    /// reads to all other nodes.
+    pub(super) fn follow(&self, primary: usize) -> bool {
         /// The column `status` of `show stat`.
         const STATUS: usize = 17;
         // Type 4 selects the servers.
@@ -85,14 +128,19 @@ impl Balancers {
         else {
             return false;
         };
-        let of_haproxy = table.lines().filter_map(|line| {
-            let columns: Vec<&str> = line.split(',').collect();
-            (*columns.get(STATUS)? == "UP").then(|| columns[1])
-        });
-        let mut of_lb = status.targets(NAME);
-        of_lb.sort_unstable();
-        let names: Vec<String> = nodes.iter().map(|id| format!("n{id}")).collect();
-        of_lb == names && of_haproxy.eq(&names)
+        self.services.iter().all(|service| {
+            let of_haproxy = table.lines().filter_map(|line| {
+                let columns: Vec<&str> = line.split(',').collect();
+                (*columns.get(STATUS)? == "UP" && columns[0] == service.name).then(|| columns[1])
+            });
+            let mut of_lb = status.targets(service.name);
+            of_lb.sort_unstable();
+            let nodes = NODES
+                .iter()
+                .filter(|&&id| (id == primary) == service.writes);
+            let names: Vec<String> = nodes.map(|id| format!("n{id}")).collect();
+            of_lb == names && of_haproxy.eq(&names)
+        })
     }
 
     /// Runs a switchover within `lb pause --drain`. Just before it, HAProxy drains the primary `id`, and
@@ -102,14 +150,16 @@ impl Balancers {
 with socket.socket(socket.AF_UNIX) as admin:
     admin.connect(sys.argv[1]); admin.sendall(sys.argv[2].encode()); admin.makefile().read()
 os.execvp(sys.argv[3], sys.argv[3:])";
-        let server = format!("{NAME}/n{id}");
+        let service = self.services[0].name;
+        let server = format!("{service}/n{id}");
         let hold = format!("set server {server} state drain; shutdown sessions server {server}\n");
         let mut command = Command::new(binaries::find("lb")?);
         command.env("LB_SOCKET", self.lb.socket());
         command.args([
             "pause",
-            NAME,
+            service,
             "--drain",
+            "--switchover",
             "--",
             "python3",
             "-c",
@@ -121,23 +171,26 @@ os.execvp(sys.argv[3], sys.argv[3:])";
 
     /// Ends what [`Self::pause_for`] has begun in HAProxy, which must know the new primary by now.
     pub(super) fn end_haproxy_drain(&self, id: usize) -> Result<()> {
-        self.ask_haproxy(&format!("set server {NAME}/n{id} state ready"))
+        let service = self.services[0].name;
+        self.ask_haproxy(&format!("set server {service}/n{id} state ready"))
             .map(drop)
     }
 
     /// Drains a node in both balancers, and returns when `lb` has no connection left. HAProxy would
     /// keep the connections of a pool for any time, so they are then ended.
     pub(super) fn drain(&self, id: usize) -> Result<()> {
-        let server = format!("{NAME}/n{id}");
+        let server = format!("{}/n{id}", self.services[1].name);
+        let pool = &self.lb.status()?.pools[0].name;
         self.ask_haproxy(&format!("set server {server} state drain"))?;
-        self.lb.lb(&["drain", &server, "--wait"])?;
+        self.lb.lb(&["drain", &format!("{pool}/n{id}"), "--wait"])?;
         self.ask_haproxy(&format!("shutdown sessions server {server}"))
             .map(drop)
     }
 
     pub(super) fn end_drain(&self, id: usize) -> Result<()> {
-        self.ask_haproxy(&format!("set server {NAME}/n{id} state ready"))?;
-        self.lb.lb(&["clear", &format!("{NAME}/n{id}")]).map(drop)
+        let service = self.services[1].name;
+        self.ask_haproxy(&format!("set server {service}/n{id} state ready"))?;
+        self.lb.lb(&["clear"]).map(drop)
     }
 
     fn ask_haproxy(&self, command: &str) -> Result<String> {
@@ -191,5 +244,34 @@ fn haproxy_section(work: Work) -> String {
          timeout connect 4s\n timeout check 5s\n option redispatch\n \
          {check} fall 3 rise 1 on-marked-down shutdown-sessions\n{}",
         servers.concat()
+    )
+}
+
+/// Returns the sections for [`Service::OF_INIT`], with the fast checks and the retries of `--patroni`.
+/// As with `lb`, a replica may lag by 16 MB, and the primary serves reads if no replica can.
+fn tuned_haproxy_sections() -> String {
+    let server = |id| format!(" server n{id} {}:{}\n", address::node(id), cluster::PORT);
+    let servers = NODES.map(server).concat();
+    let [write, read] = Service::OF_INIT.map(|service| service.port);
+    format!(
+        "defaults
+ maxconn 200
+ retries 3
+ option redispatch 1
+ timeout client 30m
+ timeout server 30m
+ timeout connect 500ms
+ timeout check 2s
+ default-server check port {API_PORT} inter 1s fastinter 250ms downinter 250ms fall 2 rise 1
+ default-server on-marked-down shutdown-sessions
+listen write
+ bind *:{write}
+ option httpchk GET /primary
+{servers}listen read
+ bind *:{read}
+ balance leastconn
+ option httpchk GET /replica?lag=16MB
+ use_backend write if {{ nbsrv(read) eq 0 }}
+{servers}"
     )
 }

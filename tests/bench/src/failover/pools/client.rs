@@ -7,16 +7,18 @@
 //! - `request NUMBER MILLISECONDS ok`
 //! - `request NUMBER MILLISECONDS failed ERROR`
 //! - `crash ERROR`, for an uncaught exception
+//! - `read TIME NEWEST`, from Go in the scoreboard: the time of a read and of the newest write that it
+//!   has seen, in milliseconds
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, bail};
 use lb_lab::lab::{Lab, Process};
 
-use super::Work;
-use super::balancers::{PORT, Way};
+use super::balancers::{Service, Way};
 use crate::failover::compared_balancer::new_lines;
 
 /// A client library, or a kind of longer work with one of them.
@@ -55,6 +57,13 @@ impl Library {
         Self::new("redis-py", PYTHON),
         Self::new("pipeline", PYTHON),
     ];
+    /// The pools of the scoreboard at 20 requests per second. Without a server, the requests of the first
+    /// one wait, and those of the second one fail.
+    pub(super) const QUIET: [Self; 2] = [
+        Self::new("psycopg_pool", PYTHON),
+        Self::new("Go-20", &["RATE=20", "./client-go"]),
+    ];
+    pub(super) const BUSY: Self = Self::new("Go-500", &["RATE=500", "./client-go"]);
 
     const fn new(name: &'static str, program: &'static [&'static str]) -> Self {
         Self { name, program }
@@ -69,6 +78,8 @@ pub(super) struct Tally {
     pub(super) errors: BTreeMap<String, u64>,
     pub(super) crashes: u64,
     pub(super) longest_ms: u64,
+    /// The two times of each line `read`.
+    pub(super) reads: Vec<(u64, u64)>,
 }
 
 impl Tally {
@@ -78,6 +89,10 @@ impl Tally {
             self.crashes += 1;
         }
         let words: Vec<&str> = line.splitn(4, ' ').collect();
+        if let ["read", time, newest] = words[..] {
+            self.reads
+                .extend(time.parse().ok().zip(newest.parse().ok()));
+        }
         if let ["request", number, time, outcome] = words[..]
             && let (Ok(number), Ok(time)) = (number.parse(), time.parse())
         {
@@ -124,6 +139,7 @@ impl Tally {
 pub(super) struct Client {
     pub(super) library: Library,
     pub(super) way: Way,
+    pub(super) writes: bool,
     /// The name under which its writes are stored.
     pub(super) name: String,
     pub(super) tally: Tally,
@@ -137,23 +153,30 @@ impl Client {
         lab: &Lab,
         directory: &Path,
         (library, way): (Library, Way),
-        work: Work,
+        service: Service,
         has_default_settings: bool,
     ) -> Result<Self> {
-        let name = format!("{}-{}", library.name, way.name());
+        let name = format!("{}-{}-{}", library.name, service.name, way.name());
         let mut command = Command::new("env");
         command.current_dir(directory).args(library.program);
-        command.args([library.name, &way.host().to_string(), &PORT.to_string()]);
-        command.arg(if work.writes() { "write" } else { "read" });
+        command.args([
+            library.name,
+            &way.host().to_string(),
+            &service.port.to_string(),
+        ]);
+        command.arg(if service.writes { "write" } else { "read" });
         command.arg(match has_default_settings {
             true => "default",
             false => "recommended",
         });
         command.arg(&name);
         let log = lab.run_directory().join(format!("{name}.log"));
+        // An earlier client may have had this name.
+        fs::write(&log, "")?;
         Ok(Self {
             library,
             way,
+            writes: service.writes,
             name,
             tally: Tally::default(),
             process: lab.client().spawn(command, &log)?,
@@ -170,6 +193,15 @@ impl Client {
             self.tally.add(&line);
         }
         Ok(())
+    }
+
+    /// Returns [`Tally::lost_and_doubled`] for the lines `CLIENT NUMBER` of all stored writes.
+    pub(super) fn lost_and_doubled(&self, stored: &str) -> [u64; 2] {
+        let numbers = stored.lines().filter_map(|line| {
+            let number = line.strip_prefix(&self.name)?.strip_prefix(' ')?;
+            number.parse().ok()
+        });
+        self.tally.lost_and_doubled(numbers)
     }
 
     /// Returns the end of the output, for error messages.

@@ -2,11 +2,13 @@
 //! at the same time, through `lb` and through HAProxy.
 //!
 //! - `postgresql`, `redis`: the servers. `balancers`: `lb` and HAProxy. `client`: the clients.
+//! - [`scoreboard`]: faults and planned work, with more load.
 
 mod balancers;
 mod client;
 mod postgresql;
 mod redis;
+pub mod scoreboard;
 
 use std::path::Path;
 use std::process::Command;
@@ -17,7 +19,7 @@ use clap::ValueEnum as _;
 use lb_lab::lab::{Lab, Spec};
 use lb_lab::wait::{interrupted, pause, wait_for};
 
-use self::balancers::{Balancers, Way};
+use self::balancers::{Balancers, Service, Way};
 use self::client::{Client, Library, Tally};
 use self::redis::Redis;
 use super::patroni::api;
@@ -56,6 +58,9 @@ pub fn run(works: &[Work], options: &Options, out: &Path) -> Result<Vec<Row>> {
         "{} is missing; run: cargo xtask bench failover --pools",
         clients.display()
     );
+    if let Some(incidents) = &options.scoreboard {
+        return scoreboard::run(incidents, options, &clients);
+    }
     let works = match works {
         [] => Work::value_variants(),
         selected => selected,
@@ -78,7 +83,7 @@ trait Servers {
     /// Returns the primary, if each replica could replace it.
     fn settled_primary(&self, lab: &Lab) -> Option<usize>;
     /// Returns the operator's command for a switchover.
-    fn switchover_command(&self, lab: &Lab) -> Vec<String>;
+    fn switchover_command(&self, primary: usize) -> Vec<String>;
     /// Returns a line `CLIENT NUMBER` for each stored write.
     fn stored_writes(&self, lab: &Lab, primary: usize) -> Result<String>;
     /// Returns the last log lines, for error messages.
@@ -131,8 +136,9 @@ impl Testbed {
         };
         for &library in libraries {
             for way in Way::BOTH {
-                let kind = (library, way);
-                let client = Client::start(&self.lab, directory, kind, work, has_default_settings);
+                let (kind, service) = ((library, way), Service::of(work));
+                let client =
+                    Client::start(&self.lab, directory, kind, service, has_default_settings);
                 self.clients.push(client?);
             }
         }
@@ -156,7 +162,7 @@ impl Testbed {
 
     /// Returns the new primary.
     fn switch_over(&mut self, old: usize) -> Result<usize> {
-        let command = self.servers.switchover_command(&self.lab);
+        let command = self.servers.switchover_command(old);
         self.balancers.pause_for(&self.lab, old, &command)?;
         let new = self.settle()?;
         self.balancers.end_haproxy_drain(old)?;
@@ -170,7 +176,7 @@ impl Testbed {
         for id in NODES.into_iter().filter(|&id| id != primary) {
             self.balancers.drain(id)?;
             api::restart(&self.lab, id)?;
-            self.wait("the replica", |it| it.servers.settled_primary(&it.lab))?;
+            wait("the replica", || self.servers.settled_primary(&self.lab))?;
             self.balancers.end_drain(id)?;
             let leader = self.settle()?;
             ensure!(leader == primary, "n{leader} has replaced the primary");
@@ -180,31 +186,12 @@ impl Testbed {
 
     /// Waits until the cluster, the balancers and then the clients are stable. Returns the primary.
     fn settle(&mut self) -> Result<usize> {
-        let primary = self.wait("a stable cluster", |testbed| {
-            let primary = testbed.servers.settled_primary(&testbed.lab)?;
-            let mut nodes = NODES.to_vec();
-            nodes.retain(|&id| (id == primary) == testbed.work.writes());
-            testbed.balancers.use_only(&nodes).then_some(primary)
+        let primary = wait("a stable cluster", || {
+            let primary = self.servers.settled_primary(&self.lab)?;
+            self.balancers.follow(primary).then_some(primary)
         })?;
-        let ends: Vec<u64> = self.clients.iter().map(|it| it.tally.end()).collect();
-        self.wait("the clients", |testbed| {
-            let mut clients = testbed.clients.iter().zip(&ends);
-            clients
-                .all(|(client, &end)| client.tally.has_recovered(end, RECOVERY_REQUESTS))
-                .then_some(primary)
-        })
-    }
-
-    /// Reads the output of the clients until `poll` returns a value.
-    fn wait<T>(&mut self, what: &str, poll: impl Fn(&Self) -> Option<T>) -> Result<T> {
-        let found = wait_for(TIMEOUT, || {
-            pause(POLL_INTERVAL);
-            match self.clients.iter_mut().try_for_each(Client::refresh) {
-                Ok(()) => poll(self).map(Ok),
-                Err(error) => Some(Err(error)),
-            }
-        });
-        found.with_context(|| format!("timeout while waiting for {what}"))?
+        wait_for_recovery(&mut self.clients)?;
+        Ok(primary)
     }
 
     fn logs(&self) -> String {
@@ -212,6 +199,27 @@ impl Testbed {
         let (servers, lb) = (self.servers.logs(), self.balancers.lb.last_lines(20));
         format!("{servers}log of lb:\n{lb}\n{clients}")
     }
+}
+
+/// Waits until `poll` returns a value.
+fn wait<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> Result<T> {
+    let found = wait_for(TIMEOUT, || {
+        pause(POLL_INTERVAL);
+        poll()
+    });
+    found.with_context(|| format!("timeout while waiting for {what}"))
+}
+
+/// Reads the output of the clients until their earlier requests have ended, and new ones succeed.
+fn wait_for_recovery(clients: &mut [Client]) -> Result<()> {
+    clients.iter_mut().try_for_each(Client::refresh)?;
+    let ends: Vec<u64> = clients.iter().map(|it| it.tally.end()).collect();
+    wait("the clients", || {
+        let read = clients.iter_mut().try_for_each(Client::refresh);
+        let mut clients = clients.iter().zip(&ends);
+        let are_well = clients.all(|(it, &end)| it.tally.has_recovered(end, RECOVERY_REQUESTS));
+        (are_well || read.is_err()).then_some(read)
+    })?
 }
 
 /// Prints the errors of a client, and returns its rows. Each row has the total of all rounds.
@@ -234,11 +242,7 @@ fn report(work: Work, client: &Client, stored: &str) -> Vec<Row> {
         values.push(("crashes", "count", *crashes));
     }
     if work.writes() {
-        let numbers = stored.lines().filter_map(|line| {
-            let number = line.strip_prefix(&client.name)?.strip_prefix(' ')?;
-            number.parse().ok()
-        });
-        let [lost, doubled] = client.tally.lost_and_doubled(numbers);
+        let [lost, doubled] = client.lost_and_doubled(stored);
         values.extend([
             ("lost writes", "count", lost),
             ("doubled writes", "count", doubled),

@@ -7,10 +7,10 @@ use lb_lab::lab::{Lab, address};
 
 use super::{Servers, output_of};
 use crate::failover::patroni::api;
-use crate::failover::patroni::cluster::{Cluster, NODES, settings_file};
+use crate::failover::patroni::cluster::{API_PORT, Cluster, NODES};
 
 /// Runs a statement on a node. Returns the rows, with spaces between the columns.
-fn query(lab: &Lab, id: usize, statement: &str) -> Result<String> {
+pub(super) fn query(lab: &Lab, id: usize, statement: &str) -> Result<String> {
     let mut psql = Command::new("psql");
     psql.args(["-XAt", "-F", " ", "-U", "postgres", "-c", statement]);
     output_of(lab, psql.arg("-h").arg(address::node(id).to_string()))
@@ -21,7 +21,8 @@ pub(super) fn create_table(lab: &Lab, primary: usize) -> Result<()> {
     query(
         lab,
         primary,
-        "create table requests (client text, number int)",
+        "create table requests (client text, number int, at timestamptz default clock_timestamp()); \
+         create index on requests (at)",
     )
     .map(drop)
 }
@@ -51,14 +52,15 @@ impl Servers for Cluster {
         api::settled_primary(lab)
     }
 
-    fn switchover_command(&self, lab: &Lab) -> Vec<String> {
-        let file = settings_file(lab, 1).display().to_string();
-        let words = ["patronictl", "-c", &file, "switchover", "--force"];
+    fn switchover_command(&self, primary: usize) -> Vec<String> {
+        let url = format!("http://{}:{API_PORT}/switchover", address::node(primary));
+        let body = format!(r#"{{"leader": "n{primary}"}}"#);
+        let words = ["curl", "-fsS", "--noproxy", "*", &url, "-d", &body];
         words.map(str::to_owned).into()
     }
 
     fn stored_writes(&self, lab: &Lab, primary: usize) -> Result<String> {
-        query(lab, primary, "table requests")
+        query(lab, primary, "select client, number from requests")
     }
 
     fn logs(&self) -> String {

@@ -74,7 +74,7 @@ impl Servers for Redis {
         is_settled.then_some(id)
     }
 
-    fn switchover_command(&self, _: &Lab) -> Vec<String> {
+    fn switchover_command(&self, _: usize) -> Vec<String> {
         command_line(third_host(), SENTINEL_PORT, "sentinel failover db")
     }
 
