@@ -1,3 +1,5 @@
+//! Tests of the table, and of its copy in the manual.
+
 use super::*;
 use crate::tests::fixtures;
 
