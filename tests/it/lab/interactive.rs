@@ -195,7 +195,10 @@ mod variants {
         let output = tour.output();
         assert_eq!(code, Some(0), "{output}");
         assert_eq!(output.matches("PASS").count(), 8);
-        assert!(output.contains("root adds the eBPF data path"), "{output}");
+        assert!(
+            output.contains("lb runs as a proxy on loopback"),
+            "{output}"
+        );
         assert_eq!(fs::read_dir(temporary).unwrap().count(), 0);
     }
 
