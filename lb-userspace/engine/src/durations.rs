@@ -30,8 +30,9 @@ pub const LONG_SILENCE: Duration = Duration::from_secs(4);
 /// connection without a silence for this long is in steady use.
 pub const REQUEST_TIME: Duration = Duration::from_secs(1);
 
-/// The longest time for which the new connections of a pause wait for open ones.
-pub const HOLD_TIME: Duration = Duration::from_secs(2);
+/// The longest time for which the new connections of a pause wait for open ones. It must outlast the
+/// `server_lifetime` of 2 s in the recipe for PgBouncer, and the transaction that is open then.
+pub const HOLD_TIME: Duration = Duration::from_millis(3500);
 
 /// Within this time, a server with bytes for a full window sends a window probe. The client's answer
 /// to the probe shows the zero window.

@@ -69,7 +69,7 @@ impl HoldPlan {
 mod tests {
     use super::*;
 
-    const STEP: Duration = Duration::from_millis(200);
+    const STEP: Duration = Duration::from_millis(250);
 
     /// Returns the start and the end of each hold, in steps. `clients` has the busy ports at each step.
     /// All holds fail.
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn work_that_never_ends_only_stops_the_others_for_the_last_seconds() {
-        assert_eq!(holds(75, |_| vec![1]), [(65, 75)]);
+        assert_eq!(holds(60, |_| vec![1]), [(46, 60)]);
         assert_eq!(holds(10, |_| vec![1]), [(0, 10)]);
     }
 
@@ -104,7 +104,7 @@ mod tests {
             ..30 => vec![1, 100 + step as u16 / 2],
             _ => vec![100 + step as u16 / 2],
         };
-        assert_eq!(holds(300, short_and_long)[0], (30, 40));
+        assert_eq!(holds(300, short_and_long)[0], (30, 44));
     }
 
     #[test]
@@ -112,15 +112,15 @@ mod tests {
         for deadline in 1..400 {
             let holds = holds(deadline, |_| vec![]);
             assert!(
-                holds.iter().all(|(start, end)| end - start <= 10),
+                holds.iter().all(|(start, end)| end - start <= 14),
                 "{holds:?}"
             );
             assert!(
-                holds.windows(2).all(|pair| pair[1].0 >= pair[0].1 + 5),
+                holds.windows(2).all(|pair| pair[1].0 >= pair[0].1 + 4),
                 "{holds:?}"
             );
         }
-        assert_eq!(holds(3000, |_| vec![]).len(), 7);
-        assert_eq!(holds(75, |_| vec![]), [(0, 10), (65, 75)]);
+        assert_eq!(holds(3000, |_| vec![]).len(), 6);
+        assert_eq!(holds(60, |_| vec![]), [(0, 14), (46, 60)]);
     }
 }
