@@ -4,6 +4,8 @@ use std::fs;
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use rustix::process::{Resource, getrlimit, setrlimit};
+
 use crate::binaries::CONDA_PROGRAMS;
 use crate::capabilities::{Capabilities, FOR_LAB};
 
@@ -33,6 +35,10 @@ pub fn wait_for_turn() -> Option<Turn> {
         eprintln!("SKIPPED: this test requires root with {capability}");
         return None;
     }
+    // A login shell may open 1,024 files, and some tests have more clients.
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    let _ = setrlimit(Resource::Nofile, files);
     // Ignore the poisoned lock: the test that panicked has already failed.
     Some(Turn(TURN.lock().unwrap_or_else(PoisonError::into_inner)))
 }
