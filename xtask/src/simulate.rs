@@ -1,6 +1,7 @@
 //! `cargo xtask simulate`: builds and starts the simulator, which needs neither root nor the eBPF
 //! toolchain.
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Result;
@@ -21,20 +22,32 @@ const OPTIMIZED: [&str; 4] = [
 
 #[derive(Args)]
 pub struct Options {
-    /// Run this seed, and tell the story of each of its failures; with --for, the first seed
-    /// [default: random]
+    /// Run this seed, and tell the story of each of its failures; with --for or --count, the first
+    /// seed [default: random]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// Run one seed after the other for this real time, such as 30s or 10min [default: 1min without
     /// --seed]
     #[arg(long = "for", value_name = "DURATION")]
     duration: Option<humantime::Duration>,
+    /// Run this number of seeds, so that the scores of two commits can be compared
+    #[arg(long, value_name = "N")]
+    count: Option<usize>,
+    /// Run the catalogue of incidents, in which every symptom is a failure
+    #[arg(long, conflicts_with_all = ["duration", "count", "balancers"])]
+    incidents: bool,
     /// Only run the seeds with this number of balancers, from 1 to 5
     #[arg(long, value_name = "N")]
     balancers: Option<u8>,
     /// Run the steps that a failure has printed, or a line of tests/simulator/src/regressions.txt
-    #[arg(long, value_name = "LINE", conflicts_with_all = ["seed", "duration", "balancers"])]
+    #[arg(long, value_name = "LINE", conflicts_with_all = ["seed", "duration", "count", "incidents", "balancers"])]
     steps: Option<String>,
+    /// Run each line of such a file
+    #[arg(long, conflicts_with_all = ["seed", "duration", "count", "incidents", "balancers", "steps"])]
+    file: Option<PathBuf>,
+    /// Print a line for each scenario: its score, its symptoms with their levels, and its steps
+    #[arg(long)]
+    list: bool,
     /// Add the messages of the agents to each story
     #[arg(long)]
     log: bool,
@@ -57,5 +70,11 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             .map(|count| format!("--balancers={count}")),
     );
     command.args(options.steps.iter().map(|line| format!("--steps={line}")));
+    command.args(options.count.map(|count| format!("--count={count}")));
+    if let Some(file) = &options.file {
+        command.arg("--file").arg(file);
+    }
+    command.args(options.incidents.then_some("--incidents"));
+    command.args(options.list.then_some("--list"));
     exec(command.args(options.log.then_some("--log")))
 }

@@ -1,10 +1,12 @@
 //! Runs real engines against whole clusters in virtual time: see `README.md`.
 //!
-//! A seed gives a `scenario`. The `world` applies its steps to the `servers` and to each `balancer`,
-//! and the `checker` judges the result. `search` shrinks and counts failures.
+//! A seed or the catalogue of `incidents` gives a `scenario`. The `world` applies its steps to the
+//! `servers` and to each `balancer`, and the `checker` judges the result. `search` shrinks
+//! and counts failures.
 
 mod balancer;
 mod checker;
+mod incidents;
 mod scenario;
 pub mod search;
 pub mod servers;

@@ -284,6 +284,18 @@ impl Scenario {
         format!("{head}: {}", Vec::from_iter(steps).join(", "))
     }
 
+    /// Parses a file such as `regressions.txt`.
+    pub fn from_lines(text: &str) -> Result<Vec<Self>, String> {
+        let lines = text
+            .lines()
+            .filter(|line| !line.starts_with('#') && !line.trim().is_empty());
+        let invalid =
+            |line| format!("{line:?} is not a line as in tests/simulator/src/regressions.txt");
+        lines
+            .map(|line| Self::from_line(line).ok_or_else(|| invalid(line)))
+            .collect()
+    }
+
     /// Parses the result of [`Self::to_line`].
     pub fn from_line(line: &str) -> Option<Self> {
         let (head, steps) = line.split_once(':')?;

@@ -1,4 +1,4 @@
-//! Runs seeds, counts what they reach, and shrinks their failures.
+//! Runs scenarios, counts what they reach, and shrinks their failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -7,19 +7,19 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
-use crate::checker::{Excuse, Failure, Situation, Symptom};
-use crate::milliseconds;
+use crate::checker::{Excuse, Failure, Level, Score, Situation, Symptom};
 use crate::scenario::{Feature, Kind, Scenario};
 use crate::servers::System;
 use crate::world::{self, Run};
+use crate::{incidents, milliseconds};
 
 /// Failures with one symptom and one system are taken for the same fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Class(Symptom, &'static str);
+struct Class(Symptom, &'static str, Level);
 
 impl Class {
     fn of(system: System, failure: &Failure) -> Self {
-        Self(failure.symptom, system.word())
+        Self(failure.symptom, system.word(), failure.level)
     }
 
     fn find(self, system: System, run: &Run) -> Option<&Failure> {
@@ -37,7 +37,13 @@ pub fn balancers(seed: u64) -> usize {
 /// The results of several seeds.
 #[derive(Debug, Default)]
 pub struct Search {
-    seeds: u64,
+    /// The failures that count.
+    level: Level,
+    /// The score, the failures, the title and the steps of each scenario, by its number.
+    lines: BTreeMap<usize, String>,
+    pub(crate) score: Score,
+    /// The score if the file names all servers, which the plain balancer needs.
+    fair_score: Score,
     simulated: Duration,
     reached: BTreeMap<&'static str, u64>,
     excused: BTreeMap<Excuse, Duration>,
@@ -46,28 +52,58 @@ pub struct Search {
 }
 
 impl Search {
-    /// Runs the scenarios of these seeds, on all CPUs.
+    /// Runs the scenarios of these seeds, on all CPUs. Only failures of level 1 count.
     pub fn run(seeds: impl Iterator<Item = u64> + Send) -> Self {
-        Self::run_scenarios(seeds.map(Scenario::from_seed))
+        Self::run_scenarios(Level::Always, seeds.map(Scenario::from_seed))
     }
 
-    /// Runs the scenario in a line of `regressions.txt`. Returns `None` if the line is not valid.
-    pub fn replay(line: &str) -> Option<Self> {
-        Some(Self::run_scenarios(
-            [Scenario::from_line(line)?].into_iter(),
+    /// Runs the scenario of a seed. All failures count.
+    pub fn examine(seed: u64) -> Self {
+        Self::run_scenarios(Level::Incidents, [Scenario::from_seed(seed)].into_iter())
+    }
+
+    /// Runs the catalogue of incidents. All failures count.
+    pub fn run_incidents(seed: u64) -> Self {
+        Self::run_titled(Level::Incidents, incidents::catalogue(seed).into_iter())
+    }
+
+    /// Runs the scenarios in lines of `regressions.txt`. All failures count.
+    ///
+    /// # Errors
+    /// A line is not valid.
+    pub fn replay(lines: &str) -> Result<Self, String> {
+        Ok(Self::run_scenarios(
+            Level::Incidents,
+            Scenario::from_lines(lines)?.into_iter(),
         ))
     }
 
-    pub(crate) fn run_scenarios(scenarios: impl Iterator<Item = Scenario> + Send) -> Self {
-        let shared = Mutex::new((scenarios, Self::default()));
+    pub(crate) fn run_scenarios(
+        level: Level,
+        scenarios: impl Iterator<Item = Scenario> + Send,
+    ) -> Self {
+        Self::run_titled(level, scenarios.map(|scenario| (String::new(), scenario)))
+    }
+
+    pub(crate) fn run_titled(
+        level: Level,
+        scenarios: impl Iterator<Item = (String, Scenario)> + Send,
+    ) -> Self {
+        let shared = Mutex::new((
+            scenarios.enumerate(),
+            Self {
+                level,
+                ..Self::default()
+            },
+        ));
         let lock = || shared.lock().expect("a scenario does not hold the lock");
         let next = || lock().0.next();
         thread::scope(|scope| {
             for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
                 scope.spawn(|| {
-                    while let Some(scenario) = next() {
+                    while let Some((number, (title, scenario))) = next() {
                         let run = world::run(&scenario);
-                        lock().1.add(&scenario, run);
+                        lock().1.add(number, &title, &scenario, run);
                     }
                 });
             }
@@ -75,8 +111,21 @@ impl Search {
         std::mem::take(&mut lock().1)
     }
 
-    fn add(&mut self, scenario: &Scenario, run: Run) {
-        self.seeds += 1;
+    fn add(&mut self, number: usize, title: &str, scenario: &Scenario, mut run: Run) {
+        let symptoms = run
+            .failures
+            .iter()
+            .map(|it| format!("{}:{}", it.level as u8, it.symptom));
+        let (symptoms, steps) = (Vec::from_iter(symptoms).join(","), scenario.to_line());
+        self.lines.insert(
+            number,
+            format!("{}\t{symptoms}\t{title}\t{steps}\n", run.score.lb),
+        );
+        run.failures.retain(|failure| failure.level <= self.level);
+        self.score += run.score;
+        if !scenario.has(Feature::OneServer) {
+            self.fair_score += run.score;
+        }
         self.simulated += run.length;
         for (name, count) in run.reached {
             *self.reached.entry(name).or_default() += count;
@@ -116,8 +165,40 @@ impl Search {
         names.map(|name| (name, self.reached.get(name).copied().unwrap_or(0)))
     }
 
-    /// Returns the counts of the situations, and the times that the checker has excused.
+    /// Returns a line for each scenario, so that `diff` can compare two commits.
+    pub fn list(&self) -> String {
+        self.lines.values().cloned().collect()
+    }
+
+    /// Returns the score and, for several scenarios, their coverage.
     pub fn report(&self) -> String {
+        let Self {
+            score,
+            fair_score: fair,
+            ..
+        } = self;
+        let (mut text, mut rows) = (
+            String::new(),
+            vec![(score.lb, "lb"), (score.plain, "plain balancer")],
+        );
+        if self.lines.len() > 1 {
+            text = self.describe_coverage();
+            rows.push((fair.lb, "lb, if the file names all servers"));
+            rows.push((fair.plain, "plain balancer, likewise"));
+        }
+        text += "wrong writer  no writer  seconds of\n";
+        for (losses, name) in rows {
+            let _ = writeln!(text, "{losses}  {name}");
+        }
+        text + match self.level {
+            _ if self.has_failure() => "",
+            Level::Always => "\nno failure at level 1\n",
+            Level::Incidents => "\nno failure at levels 1 and 2\n",
+        }
+    }
+
+    /// Returns the counts of the situations, and the times that the checker has excused.
+    fn describe_coverage(&self) -> String {
         let mut text = "  count  situation\n".to_owned();
         for (name, count) in self.coverage() {
             let _ = writeln!(text, "{count:>7}  {name}");
@@ -128,19 +209,31 @@ impl Search {
             let _ = writeln!(text, "{:>7}  {excuse}", time.as_secs());
         }
         let hours = self.simulated.as_secs_f64() / 3600.0;
-        text + &format!("\n{} seeds, {hours:.1} simulated hours\n", self.seeds)
+        text + &format!(
+            "\n{} seeds, {hours:.1} simulated hours\n\n",
+            self.lines.len()
+        )
     }
 
     /// Returns a shrunk story for each class of failure. `has_log` adds the agents' messages.
     pub fn stories(&self, has_log: bool) -> String {
         let mut text = String::new();
         for (&class, (count, _, scenario)) in &self.failures {
-            let title = format!("FAILURE: {:?}, in {count} of the seeds", class.0);
+            let title = format!(
+                "FAILURE: {:?} at level {}, in {count} of the seeds",
+                class.0, class.2 as u8
+            );
             let fails =
                 |scenario: &Scenario| class.find(scenario.system, &world::run(scenario)).is_some();
             let shrunk = shrink(scenario.clone(), fails);
             let (seed, story) = (scenario.seed, tell(&shrunk, class, has_log));
-            let _ = write!(text, "\n{title} (--seed {seed})\n{story}");
+            let is_random = *scenario == Scenario::from_seed(seed);
+            let option = if is_random {
+                format!(" (--seed {seed})")
+            } else {
+                String::new()
+            };
+            let _ = write!(text, "\n{title}{option}\n{story}");
             let _ = writeln!(text, "  --steps '{}'", shrunk.to_line());
         }
         text

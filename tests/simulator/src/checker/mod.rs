@@ -1,10 +1,11 @@
-//! Checks the four properties of `docs/guides/clusters.md` after each tick, and that `lb` ends no
-//! session that the `plain` balancer keeps. It uses nothing of the engine.
+//! Checks the promises of `docs/start/guarantees.md` after each tick, and that `lb` ends no session
+//! that the `plain` balancer keeps. It uses nothing of the engine.
 //!
 //! - `service`: the present decides, one `exception`, and never a worse writer
 //! - `safety`: no writes for a server that the balancer's `knowledge` shows to be wrong
 //! - `sessions`, `readers`: open connections
 //! - `conduct`: requests and members
+//! - `score`: what is counted beyond the promises
 
 mod conduct;
 mod exception;
@@ -13,6 +14,7 @@ mod knowledge;
 mod plain;
 mod readers;
 mod safety;
+mod score;
 mod service;
 mod sessions;
 mod view;
@@ -27,6 +29,7 @@ use knowledge::Knowledge;
 use lb_config::words;
 use plain::PlainBalancer;
 use readers::Readers;
+pub use score::Score;
 pub use view::{Channel, Evidence, Service, View, Work};
 
 use crate::servers::{Host, Servers};
@@ -114,8 +117,19 @@ words! {
     }
 }
 
+/// The scenarios in which a failure counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    /// Any scenario.
+    Always = 1,
+    /// The incidents of the catalogue, and the stored regressions. Other scenarios only get a score.
+    #[default]
+    Incidents,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
+    pub level: Level,
     pub at: Time,
     pub symptom: Symptom,
     pub text: String,
@@ -166,6 +180,7 @@ pub struct Checker {
     pub failures: Vec<Failure>,
     pub reached: Vec<Situation>,
     pub excused: BTreeMap<Excuse, Duration>,
+    pub score: Score,
     losers: Losers,
 }
 
@@ -206,6 +221,7 @@ impl Checker {
             failures: Vec::new(),
             reached: Vec::new(),
             excused: BTreeMap::new(),
+            score: Score::default(),
             losers: Losers::default(),
         }
     }
@@ -216,11 +232,16 @@ impl Checker {
         }
     }
 
-    /// Records a failure, unless it repeats an earlier one.
     fn fail(&mut self, subject: Subject<'_>, symptom: Symptom, text: &str) {
-        let is_same = |old: &Failure| old.symptom == symptom;
+        self.fail_at(Level::Incidents, subject, symptom, text);
+    }
+
+    /// Records a failure, unless it repeats an earlier one.
+    fn fail_at(&mut self, level: Level, subject: Subject<'_>, symptom: Symptom, text: &str) {
+        let is_same = |old: &Failure| old.symptom == symptom && old.level <= level;
         if !self.failures.iter().any(is_same) {
             self.failures.push(Failure {
+                level,
                 at: subject.servers.now,
                 symptom,
                 text: format!("b{} {text}", subject.index + 1),

@@ -1,6 +1,6 @@
 //! Checks that no writes reach a server which the balancer or a peer knows to be wrong.
 
-use super::{Checker, Knowledge, NOTICE_TIME, Service, Subject, Symptom};
+use super::{Checker, Knowledge, Level, NOTICE_TIME, Service, Subject, Symptom};
 use crate::servers::Host;
 
 impl Checker {
@@ -93,7 +93,13 @@ impl Checker {
             && self.records[index].knowledge.proves_wrong(servers, host)
         {
             let text = format!("{verb} n{host}, which it knows not to be the leader");
-            self.fail(subject, symptom_of(subject, host), &text);
+            let (symptom, system) = (symptom_of(subject, host), servers.system);
+            let has_proof = system.has_terms() && system.has_identity() && !servers.was_restored;
+            let level = match symptom {
+                Symptom::DeposedWriter if has_proof => Level::Always,
+                _ => Level::Incidents,
+            };
+            self.fail_at(level, subject, symptom, &text);
         }
     }
 }

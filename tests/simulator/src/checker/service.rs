@@ -3,7 +3,8 @@
 use lb_engine::TICK;
 
 use super::{
-    Checker, Excuse, PATIENCE, Service, Situation, Subject, Symptom, Timer, View, names, subjects,
+    Checker, Excuse, Level, PATIENCE, Service, Situation, Subject, Symptom, Timer, View, names,
+    subjects,
 };
 use crate::seconds;
 use crate::servers::{Host, Role, Servers, System};
@@ -18,6 +19,8 @@ impl Checker {
         } = subject;
         let (now, runs) = (servers.now, view.running_since.is_some());
         self.records[index].plain.advance(servers, view);
+        let [plain_writers, _] = &self.records[index].plain.targets;
+        self.score.advance(subject, plain_writers);
         for service in Service::BOTH {
             let is_worse = runs
                 && !view.serves(servers, service)
@@ -55,7 +58,13 @@ impl Checker {
             .expires(is_ignored, now, PATIENCE)
         {
             let text = format!("has ignored the leader of a healthy cluster for {PATIENCE:?}");
-            self.fail(subject, Symptom::IgnoredLeader, &text);
+            // A single named server cannot show which cluster is meant.
+            let level = if view.file.len() > 1 {
+                Level::Always
+            } else {
+                Level::Incidents
+            };
+            self.fail_at(level, subject, Symptom::IgnoredLeader, &text);
         }
         if now.subsec_millis() == 0 && view.serves(servers, Service::Write) {
             self.count_situations(subject);

@@ -129,6 +129,8 @@ pub(crate) struct Servers {
     pub(crate) clusters: Vec<Cluster>,
     /// The cluster that the operator wants to use.
     pub(crate) wanted: usize,
+    /// True after a restore or an upgrade, with which the terms start again.
+    pub(crate) was_restored: bool,
 }
 
 impl Servers {
@@ -139,6 +141,7 @@ impl Servers {
             nodes: vec![Node::default()],
             clusters: Vec::new(),
             wanted: 0,
+            was_restored: false,
         };
         servers.wanted = servers.add_cluster(3);
         servers

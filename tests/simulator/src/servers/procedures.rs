@@ -46,6 +46,7 @@ impl Servers {
         }
         let cluster = &mut self.clusters[self.wanted];
         (cluster.term, cluster.lacks_store) = (0, false);
+        self.was_restored = true;
         self.promote(leader);
         self.rebuild(leader);
         self.outside_replicas()

@@ -81,6 +81,7 @@ impl Servers {
                 let cluster = &mut self.clusters[self.wanted];
                 (cluster.term, cluster.lacks_store) = (0, false);
                 cluster.identity += 1;
+                self.was_restored = true;
                 self.bootstrap(host);
                 format!("the cluster is restored, and n{host} leads in term 1")
             }

@@ -4,26 +4,26 @@ mod canaries;
 mod histories;
 mod twins;
 
+use crate::checker::Level;
 use crate::scenario::Scenario;
 use crate::search::{Search, shrink};
-use crate::world;
+use crate::{incidents, world};
 
 fn regressions() -> impl Iterator<Item = Scenario> {
     parse(include_str!("../regressions.txt"))
 }
 
-fn open_failures() -> impl Iterator<Item = Scenario> {
-    parse(include_str!("../open_failures.txt"))
+fn scored() -> impl Iterator<Item = Scenario> {
+    parse(include_str!("../scored.txt"))
 }
 
 fn parse(text: &str) -> impl Iterator<Item = Scenario> {
-    let lines = text.lines().filter(|line| !line.starts_with('#'));
-    lines.map(|line| Scenario::from_line(line).expect(line))
+    Scenario::from_lines(text).unwrap().into_iter()
 }
 
 #[test]
 fn the_first_stored_scenarios_have_no_failure() {
-    let search = Search::run_scenarios(regressions().take(8));
+    let search = Search::run_scenarios(Level::Incidents, regressions().take(8));
     assert!(!search.has_failure(), "{}", search.stories(true));
 }
 
@@ -33,7 +33,7 @@ mod endurance {
     #[test]
     #[ignore = "takes long: cargo xtask test endurance"]
     fn the_stored_scenarios_reach_each_situation_without_a_failure() {
-        let search = Search::run_scenarios(regressions());
+        let search = Search::run_scenarios(Level::Incidents, regressions());
         assert!(!search.has_failure(), "{}", search.stories(true));
         let missed: Vec<_> = search.coverage().filter(|&(_, count)| count == 0).collect();
         assert_eq!(missed, []);
@@ -41,20 +41,35 @@ mod endurance {
 
     #[test]
     #[ignore = "takes long: cargo xtask test endurance"]
-    fn the_list_of_open_failures_is_current() {
-        for scenario in open_failures() {
-            let (run, line) = (world::run(&scenario), scenario.to_line());
-            assert!(
-                !run.failures.is_empty(),
-                "move this line to regressions.txt: {line}"
-            );
+    fn a_sample_of_the_incidents_has_no_failure() {
+        // 13 has no common divisor with the number of faults.
+        let sample = incidents::catalogue(0).into_iter().step_by(13);
+        let search = Search::run_titled(Level::Incidents, sample);
+        assert!(!search.has_failure(), "{}", search.stories(true));
+    }
+
+    mod extended {
+        use super::*;
+
+        #[test]
+        #[ignore = "takes long: cargo xtask test endurance"]
+        fn no_incident_has_a_failure() {
+            let search = Search::run_incidents(0);
+            assert!(!search.has_failure(), "{}", search.stories(true));
+        }
+
+        #[test]
+        #[ignore = "takes long: cargo xtask test endurance"]
+        fn the_scored_scenarios_keep_level_1() {
+            let search = Search::run_scenarios(Level::Always, scored());
+            assert!(!search.has_failure(), "{}", search.stories(true));
         }
     }
 
     /// Unlike the stored scenarios, these were not selected for what they do.
     #[test]
     #[ignore = "takes long: cargo xtask test endurance"]
-    fn consecutive_seeds_have_no_failure() {
+    fn consecutive_seeds_keep_level_1() {
         let search = Search::run(5000..5045);
         assert!(!search.has_failure(), "{}", search.stories(true));
     }

@@ -38,7 +38,7 @@ fn answers(scenario: &Scenario, end: Time) -> (Servers, Vec<String>) {
 #[test]
 fn a_writable_replica_answers_like_a_primary_with_an_outside_source() {
     let stored = |seed| {
-        let mut scenarios = super::regressions().chain(super::open_failures());
+        let mut scenarios = super::regressions().chain(super::scored());
         scenarios.find(|scenario| scenario.seed == seed).unwrap()
     };
     let (replica, primary, end) = (stored(11), stored(12), seconds(40));

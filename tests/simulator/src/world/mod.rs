@@ -12,7 +12,7 @@ use lb_engine::TICK;
 use links::Links;
 
 use crate::balancer::{BalancerHost, Sabotage};
-use crate::checker::{Checker, Excuse, Failure, Situation, Symptom, View};
+use crate::checker::{Checker, Excuse, Failure, Level, Score, Situation, Symptom, View};
 use crate::scenario::{Feature, Kind, Scenario};
 use crate::servers::{Host, Servers};
 use crate::vrrp::{self, Router};
@@ -34,6 +34,7 @@ pub struct Run {
     /// The messages of all agents.
     pub log: Vec<(Time, String)>,
     pub failures: Vec<Failure>,
+    pub score: Score,
     /// How often each system, step and [`Situation`] has occurred.
     pub reached: BTreeMap<&'static str, u64>,
     /// How long balancers have served worse than the plain one, by the reason that allows it.
@@ -74,6 +75,7 @@ pub fn run_with(scenario: &Scenario, sabotage: Option<Sabotage>) -> Run {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.live())) {
         let text = panic.downcast_ref::<String>().cloned();
         world.checker.failures.push(Failure {
+            level: Level::Always,
             at: world.servers.now,
             symptom: Symptom::Panic,
             text: text.unwrap_or_else(|| "an assertion fails".to_owned()),
@@ -170,6 +172,7 @@ impl World<'_> {
         Run {
             length: self.servers.now,
             failures: self.checker.failures,
+            score: self.checker.score,
             excused: self.checker.excused,
             ..self.run
         }
