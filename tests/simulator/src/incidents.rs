@@ -2,7 +2,7 @@
 //! cluster, one procedure and at most one unrelated fault.
 //!
 //! A step is `SECONDS KIND SERVER`, and the server 0 is the leader. `FAILOVER` is the system's own way
-//! to a new leader.
+//! to a new leader. No fault comes between steps that `+` joins.
 
 use fastrand::Rng;
 
@@ -56,6 +56,12 @@ const PROCEDURES: &[(&str, &[System], Files, &str)] = &[
     ("backup on a writable replica", &[Mysql], Usual, "2 RestartWritable 1, 10 ToggleReplication 0, 15 ToggleReplication 0"),
     ("promotion by read_only", &[Mysql], Usual, "2 PowerOff 0, 5 Unlock 0"),
     ("channel from outside", &[Mysql], Usual, "2 ToggleChannel 0, 10 RestartWritable 0"),
+    ("successor fails just after the start", &[Postgresql], Only(""), "2 Isolate 0, FAILOVER, 2 LbReinstall 0 + 8.1 PowerOff 0"),
+    ("repair of the passive primary", &[Mysql], Usual, "2 RestartWritable 1, 5 Pair 0, 10 ResetReplica 0"),
+    ("drain of the active primary", &[Mysql], Only(""), "2 RestartWritable 1, 5 Pair 0, 12 LbDrain 0 + 2 Switchover 0 + 0 LbAccept 0"),
+    ("snapshot for a reset replica", &[Mysql], Usual, "2 RestartWritable 1, 5 ResetReplica 0, 12 ToggleReadOnly 0 + 3 ToggleReadOnly 0"),
+    ("start beside a writable replica", &[Mysql], Usual, "2 RestartWritable 2, 5 LbReinstall 0"),
+    ("failover to a backup server", &[Postgresql, Etcd], Only("backups"), "2 Switchover 0, 10 Isolate 0, FAILOVER"),
 ];
 
 const FAULTS: [(&str, &str); 8] = [

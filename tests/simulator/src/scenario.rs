@@ -72,6 +72,12 @@ words! {
         Unlock = "a replica is promoted by read_only alone",
         /// As during a migration.
         ToggleChannel = "the leader starts or stops replicating from outside",
+        /// The two servers then follow each other.
+        Pair = "the leader replicates from a writable replica",
+        /// The first step of its repair. It then answers like a primary.
+        ResetReplica = "a writable replica loses its source",
+        /// As for a snapshot.
+        ToggleReadOnly = "the leader becomes read-only or writable",
     }
 }
 
@@ -114,6 +120,8 @@ words! {
         Handover = "lb handover",
         /// For the true leader.
         Accept = "lb accept",
+        /// As in a new container.
+        Reinstall = "a balancer starts without stored state",
     }
 }
 
@@ -130,6 +138,8 @@ words! {
         SecondSite = "second-site",
         /// Another cluster runs on the first three hosts, and never fails.
         SecondPool = "second-pool",
+        /// All servers but the first are marked as backup servers, as some installers do.
+        Backups = "backups",
     }
 }
 
@@ -144,6 +154,17 @@ impl Kind {
     pub fn all() -> impl Iterator<Item = Self> {
         let servers = ServerStep::ALL.iter().copied().map(Self::Server);
         servers.chain(BalancerStep::ALL.iter().copied().map(Self::Balancer))
+    }
+
+    /// Returns false for the steps that only the catalogue has. Scores of different commits can only be
+    /// compared if each seed keeps its scenario.
+    const fn is_random(self) -> bool {
+        use ServerStep::{Pair, ResetReplica, ToggleReadOnly};
+        !matches!(
+            self,
+            Self::Server(Pair | ResetReplica | ToggleReadOnly)
+                | Self::Balancer(BalancerStep::Reinstall)
+        )
     }
 
     pub fn name(self) -> &'static str {
@@ -199,7 +220,7 @@ impl Scenario {
         // Each seed has only a few kinds of steps, at its own rates. With all kinds, a given
         // sequence of four steps would almost never occur.
         let mut kinds = vec![Kind::Server(ServerStep::Start); 2];
-        let possible = Kind::all().filter(|&kind| system.has_step(kind));
+        let possible = Kind::all().filter(|&kind| kind.is_random() && system.has_step(kind));
         let possible: Vec<Kind> = possible.collect();
         if system.has_step(Kind::Server(ServerStep::Promote)) {
             kinds.extend([Kind::Server(ServerStep::Promote); 2]);

@@ -40,6 +40,9 @@ pub fn text(scenario: &Scenario, servers: &Servers, hosts: &[Host], edition: usi
         };
         match (servers.nodes[host].is_backup, edition % 4) {
             (true, _) => format!("{{ name = 'site', address = '{address}', backup = true }}"),
+            _ if index > 0 && scenario.has(Feature::Backups) => {
+                format!("{{ name = 'db{number}', address = '{address}', backup = true }}")
+            }
             (_, 1 | 2) => format!("{{ name = 'db{number}', address = '{address}' }}"),
             (_, _) => format!("'{address}'"),
         }

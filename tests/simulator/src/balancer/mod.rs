@@ -152,6 +152,11 @@ impl BalancerHost {
         self.files.retain(|file, _| file.survives_reboot());
     }
 
+    pub fn reinstall(&mut self, until: Time) {
+        self.reboot(until);
+        self.unsaved.append(&mut self.files);
+    }
+
     /// Starts or continues the agent when it is time, and gives it the current `file`.
     pub fn resume(&mut self, scenario: &Scenario, hosts: &[Host], servers: &Servers) {
         self.now = servers.now;

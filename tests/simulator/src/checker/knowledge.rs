@@ -184,6 +184,15 @@ impl Knowledge {
         }
         self.writer = Some((host, None));
         self.defeats.remove(&host);
+        // What a balancer sees in its first second counts like anything later.
+        if let Some(new) = self.claims.get(&host).filter(|_| previous.is_none()) {
+            let older = self.claims.iter().filter(|(_, old)| {
+                old.last.cluster == new.last.cluster
+                    && old.last.word.shown_term() < new.last.word.shown_term()
+            });
+            let defeats = older.map(|(&loser, old)| (loser, (old.last, new.last.word)));
+            self.defeats.extend(defeats);
+        }
         let claims = previous.and_then(|previous| self.claims.get(&previous));
         if let Some((old, new)) = claims.zip(self.claims.get(&host))
             && servers.system != System::Galera

@@ -121,7 +121,7 @@ impl Servers {
 
     pub(super) fn promote(&mut self, host: Host) {
         let cluster = &mut self.clusters[self.nodes[host].cluster];
-        (cluster.leader, cluster.component) = (host, 1);
+        (cluster.leader, cluster.component, cluster.partner) = (host, 1, None);
         cluster.term += 1;
         cluster.election += 1;
         cluster.failover_at = self.now + self.system.failover_time().unwrap_or_default();

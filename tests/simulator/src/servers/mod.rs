@@ -106,6 +106,8 @@ pub(crate) struct Cluster {
     scope: usize,
     /// True if its leader replicates from a server that no balancer knows.
     has_channel: bool,
+    /// The member from which its leader replicates.
+    partner: Option<Host>,
     /// The last leader that was elected or promoted, even if it is dead.
     pub(crate) leader: Host,
     /// The term, timeline or epoch of `leader`.
@@ -195,6 +197,9 @@ impl Servers {
             is_empty: node.copied_at.is_some(),
             source: match node.role {
                 Role::Leader if self.cluster_of(host).has_channel => Some(OUTSIDE_SOURCE),
+                Role::Leader if self.is_true_leader(host) => {
+                    self.cluster_of(host).partner.or(node.source)
+                }
                 _ => node.source,
             },
             is_paused: node.is_paused,

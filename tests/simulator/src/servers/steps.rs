@@ -22,7 +22,7 @@ impl Servers {
     /// Applies a step and returns its description, or `None` if it is impossible.
     pub(crate) fn apply(&mut self, kind: ServerStep, step: &Step) -> Option<String> {
         let (now, leader, duration) = (self.now, self.cluster().leader, step.duration);
-        let host = self.host_for(kind, step.server)?;
+        let (host, partner) = (self.host_for(kind, step.server)?, self.cluster().partner);
         let node = &mut self.nodes[host];
         Some(match kind {
             ServerStep::Stop => {
@@ -52,6 +52,13 @@ impl Servers {
                     .into_iter()
                     .for_each(|host| self.stop(host));
                 kind.to_string()
+            }
+            ServerStep::Switchover if partner == Some(host) => {
+                self.promote(host);
+                self.follow(leader);
+                self.nodes[leader].is_writable = true;
+                self.clusters[self.wanted].partner = Some(leader);
+                format!("the operator wants the writes on n{host}, and changes no server")
             }
             ServerStep::Switchover => {
                 self.promote(host);
@@ -148,6 +155,24 @@ impl Servers {
                 self.clusters[self.wanted].has_channel ^= true;
                 kind.to_string()
             }
+            ServerStep::Pair => {
+                self.clusters[self.wanted].partner = Some(host);
+                format!("n{leader} replicates from n{host}, too")
+            }
+            ServerStep::ResetReplica => {
+                (node.has_diverged, node.upstream, node.source) = (true, None, None);
+                self.set_role(host, Role::Leader);
+                format!("n{host} loses its source, and still lacks read_only")
+            }
+            ServerStep::ToggleReadOnly => {
+                let (role, state) = match node.role {
+                    Role::Leader => (Role::None, "read-only"),
+                    _ => (Role::Leader, "writable"),
+                };
+                node.is_writable = false;
+                self.set_role(host, role);
+                format!("n{host} becomes {state}")
+            }
             ServerStep::Recopy => {
                 self.erase(host, now + duration);
                 format!("n{host} is erased, and copies the data for {duration:?}")
@@ -224,6 +249,10 @@ impl Servers {
                 ServerStep::Add => is_working && cluster.members.len() < MEMBERS_MAX,
                 ServerStep::Lag | ServerStep::ToggleReplication => node.role == Role::Replica,
                 ServerStep::RestartWritable => has_data,
+                ServerStep::Pair | ServerStep::ResetReplica => {
+                    is_candidate && node.role == Role::Replica && node.is_writable
+                }
+                ServerStep::ToggleReadOnly => is_candidate && host == cluster.leader,
                 ServerStep::Restore | ServerStep::RestoreOne | ServerStep::ToggleStore => true,
                 _ => node.power == Power::Running,
             }

@@ -39,6 +39,10 @@ impl World<'_> {
                 host.reboot(until);
                 format!("{name} reboots in {duration:?}")
             }
+            BalancerStep::Reinstall => {
+                host.reinstall(until);
+                format!("{name} starts after {duration:?}, without stored state")
+            }
             BalancerStep::StepClock => {
                 let minutes = [120, -120, 1, -1][step.server % 4];
                 host.clock_error_ms = minutes * 60_000;
