@@ -173,8 +173,8 @@ pub enum ClientFailure {
 pub enum WatchReport {
     /// The server's current role.
     Role(RoleReport),
-    /// The ID of a Sentinel, and the leader that it names.
-    SentinelLeader(String, SentinelLeader),
+    /// The leader that a Sentinel names.
+    SentinelLeader(SentinelLeader),
     /// The connection works, but no Sentinel publishes on it. The pool does not require Sentinels.
     NoSentinel,
     /// The connection was lost or could not be opened, with the reason.

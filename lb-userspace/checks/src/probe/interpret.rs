@@ -88,9 +88,7 @@ impl Interpreter {
         }
         let sentinels = SentinelWatch::new(&self.pool, &self.peer, &MemberHosts::default())?;
         match sentinels.parse_line(line.as_bytes()).now_or_never()? {
-            Ok(ParsedLine::OurPrimary(sender, leader)) => {
-                Some(WatchReport::SentinelLeader(sender, leader))
-            }
+            Ok(ParsedLine::OurPrimary(leader)) => Some(WatchReport::SentinelLeader(leader)),
             Ok(_) | Err(_) => None,
         }
     }

@@ -143,10 +143,10 @@ impl SentinelWatch {
                             self.peer.redact_setting(self.primary().unwrap_or_default())
                         );
                     }
-                    ParsedLine::OurPrimary(sender, leader) => {
+                    ParsedLine::OurPrimary(leader) => {
                         (last_message, has_sentinel) = (Instant::now(), true);
                         if !report_sender
-                            .send(WatchReport::SentinelLeader(sender, leader))
+                            .send(WatchReport::SentinelLeader(leader))
                             .await
                         {
                             return Ok(());
@@ -173,7 +173,7 @@ impl SentinelWatch {
             return Err(format!("it answered {}", self.peer.quote(line)));
         }
         let fields: Vec<&str> = text.split(',').collect();
-        let [_, _, sender, _, name, address, port, epoch] = fields[..] else {
+        let [_, _, _, _, name, address, port, epoch] = fields[..] else {
             return Ok(ParsedLine::Nothing);
         };
         if self.primary().is_some_and(|primary| primary != name) {
@@ -187,14 +187,11 @@ impl SentinelWatch {
             Err(_) => self.resolve(address, port).await?,
         };
         let name = self.peer.excerpt(name);
-        Ok(ParsedLine::OurPrimary(
-            self.peer.excerpt(sender),
-            SentinelLeader {
-                name,
-                address,
-                term,
-            },
-        ))
+        Ok(ParsedLine::OurPrimary(SentinelLeader {
+            name,
+            address,
+            term,
+        }))
     }
 
     async fn resolve(&self, name: &str, port: u16) -> Result<SocketAddr, String> {
@@ -221,8 +218,8 @@ pub enum ParsedLine {
     Nothing,
     /// About a primary with another name.
     OtherPrimary(String),
-    /// About our primary, from this Sentinel.
-    OurPrimary(String, SentinelLeader),
+    /// About our primary.
+    OurPrimary(SentinelLeader),
 }
 
 #[cfg(test)]
@@ -251,14 +248,11 @@ mod tests {
         };
         let id = "953ae6a589449c13ddefaee3538d356d287f509b";
         let our_primary = |leader: &str, term| {
-            Ok(ParsedLine::OurPrimary(
-                id.to_owned(),
-                SentinelLeader {
-                    name: "cache".to_owned(),
-                    address: leader.parse().unwrap(),
-                    term,
-                },
-            ))
+            Ok(ParsedLine::OurPrimary(SentinelLeader {
+                name: "cache".to_owned(),
+                address: leader.parse().unwrap(),
+                term,
+            }))
         };
 
         // Messages as Redis 7.0 publishes them, and other lines that it sends.

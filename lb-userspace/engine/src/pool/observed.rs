@@ -237,9 +237,7 @@ impl Pool {
         };
         match report {
             WatchReport::Role(role) => self.record_watched_role(now, index, role),
-            WatchReport::SentinelLeader(sender, leader) => {
-                self.record_sentinel(now, index, Some((sender, leader)))
-            }
+            WatchReport::SentinelLeader(leader) => self.record_sentinel(now, index, Some(leader)),
             WatchReport::NoSentinel => self.record_sentinel(now, index, None),
             WatchReport::Disconnected(reason) => self.record_lost_watch(now, index, reason),
         }
@@ -264,14 +262,14 @@ impl Pool {
         &mut self,
         now: Instant,
         index: usize,
-        message: Option<(String, SentinelLeader)>,
+        message: Option<SentinelLeader>,
     ) -> Vec<Action> {
         let (mut actions, member) = (Vec::new(), &mut self.members[index]);
         member.watch = Some(Ok(()));
-        if let Some((sender, message)) = message {
+        if let Some(message) = message {
             self.leadership
                 .sentinels
-                .add(now, member.server.address, sender, message);
+                .add(now, member.server.address, message);
         }
         self.update_leader(now, None, &mut actions);
         actions

@@ -3,7 +3,7 @@
 //!
 //! Redis servers report no term. The Sentinels agree on an epoch for each failover, which stands for it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -15,24 +15,16 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// A primary that the Sentinels name joins the pool within this time, or cannot join it.
 const JOIN_TIME: Duration = Duration::from_secs(1);
 
-/// A Sentinel in a container gets a new ID with each start.
-const IDS_MAX: usize = 32;
-
 /// The recent messages of the Sentinels. A lagging replica delivers old messages after new ones, so the
 /// last one is not enough.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sentinels {
     messages: BTreeMap<SentinelLeader, Heard>,
-    /// The IDs of the last Sentinels that have named the pool's leader. Those of another cluster often use
-    /// the same name for their primary.
-    own: VecDeque<String>,
 }
 
 #[derive(Clone, Debug)]
 struct Heard {
     since: Instant,
-    /// The IDs of the Sentinels that have sent it, and when.
-    from: BTreeMap<String, Instant>,
     /// The servers on which the message was published, and when.
     on: BTreeMap<SocketAddr, Instant>,
 }
@@ -59,42 +51,19 @@ impl Vote {
 }
 
 impl Sentinels {
-    /// Remembers the Sentinels that name the pool's working `leader`.
-    pub(crate) fn recognize(&mut self, leader: SocketAddr) {
-        let messages = self
-            .messages
-            .iter()
-            .filter(|(message, _)| message.address == leader);
-        for id in messages.flat_map(|(_, heard)| heard.from.keys()) {
-            if !self.own.contains(id) {
-                self.own.push_front(id.clone());
-            }
-        }
-        self.own.truncate(IDS_MAX);
-    }
-
-    /// Records a message that the Sentinel `sender` has published on `server`.
-    pub(crate) fn add(
-        &mut self,
-        now: Instant,
-        server: SocketAddr,
-        sender: String,
-        message: SentinelLeader,
-    ) {
+    /// Records a message that a Sentinel has published on `server`.
+    pub(crate) fn add(&mut self, now: Instant, server: SocketAddr, message: SentinelLeader) {
         self.expire(now);
         let heard = self.messages.entry(message).or_insert_with(|| Heard {
             since: now,
-            from: BTreeMap::new(),
             on: BTreeMap::new(),
         });
-        heard.from.insert(sender, now);
         heard.on.insert(server, now);
     }
 
     pub(crate) fn expire(&mut self, now: Instant) {
         self.messages.retain(|_, heard| {
             heard.on.retain(|_, at| now < *at + SILENCE_MAX);
-            heard.from.retain(|_, at| now < *at + SILENCE_MAX);
             !heard.on.is_empty()
         });
     }
@@ -103,7 +72,7 @@ impl Sentinels {
         self.messages.is_empty()
     }
 
-    /// Returns the trusted message with the highest epoch among those about this pool. A reused host also
+    /// Returns the message with the highest epoch among those about this pool. A reused host also
     /// delivers those about another cluster.
     pub(super) fn vote(&self, case: &Case<'_>, voters: &[usize]) -> Option<Vote> {
         let address = |&index: &usize| case.servers[index].address;
@@ -130,31 +99,12 @@ impl Sentinels {
             (is_own || is_common).then_some((heard, is_own, &message.name))
         });
         let (.., name) = names.max()??;
-        let is_own = |heard: &Heard| heard.from.keys().any(|id| self.own.contains(id));
-        let own = self.messages.values().filter(|heard| is_own(heard));
-        let watched = BTreeSet::from_iter(own.flat_map(|heard| heard.on.keys()));
         let messages = self.messages.iter().filter_map(|(message, heard)| {
             let servers = count(&|other| other == message);
             let is_about_pool = voters.contains(&message.address)
                 || last_leader == Some(message.address)
-                || 2 * servers > answering
-                || is_own(heard);
-            // New Sentinels of this pool speak on a server that is known to be in it, or on most servers.
-            let is_inside = |server: &SocketAddr| {
-                watched.contains(server)
-                    || case
-                        .index_at(*server)
-                        .is_some_and(|index| case.servers[index].has_stayed)
-            };
-            let is_trusted = watched.is_empty()
-                || heard.on.keys().any(is_inside)
-                || 2 * servers > answering.max(2);
-            let order = (
-                is_trusted,
-                message.term,
-                last_leader == Some(message.address),
-                servers,
-            );
+                || 2 * servers > answering;
+            let order = (message.term, last_leader == Some(message.address), servers);
             (message.name == *name && is_about_pool).then_some((order, message, heard))
         });
         let (_, message, heard) = messages.max_by_key(|&(order, ..)| order)?;

@@ -255,8 +255,6 @@ impl Servers {
     pub(crate) fn sentinel_word(&self, host: Host) -> Option<Word> {
         let cluster = self.cluster_of(host);
         let word = Word {
-            // Each cluster has its own Sentinels. A restore does not change their IDs.
-            identity: self.nodes[host].cluster as u64,
             scope: cluster.scope,
             ..Word::healthy(self.system, cluster.leader, cluster.leader, cluster.term)
         };

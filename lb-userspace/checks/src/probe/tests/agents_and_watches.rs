@@ -274,14 +274,11 @@ async fn each_message_about_the_primary_is_reported_with_its_sentinel() {
     for term in [5, 5, 6] {
         let address = "10.0.0.11:6379".parse().unwrap();
         let name = "cache".to_owned();
-        let expected = WatchReport::SentinelLeader(
-            "0af".to_owned(),
-            SentinelLeader {
-                name,
-                address,
-                term,
-            },
-        );
+        let expected = WatchReport::SentinelLeader(SentinelLeader {
+            name,
+            address,
+            term,
+        });
         assert_eq!(next_report(&mut event_receiver).await, expected);
     }
     let report = next_report(&mut event_receiver).await;

@@ -177,11 +177,6 @@ impl Pool {
         if has_new_doubt {
             self.leadership.changed_at = now;
         }
-        if let Some(index) = self.working_server().filter(|_| !self.record.is_stand_in) {
-            self.leadership
-                .sentinels
-                .recognize(self.members[index].server.address);
-        }
         let has_lost_leader =
             self.has_roles() && previous.is_some() && self.leadership.selected.is_none();
         if self.has_roles() {

@@ -13,21 +13,18 @@ fn watched(number: u8, report: WatchReport) -> Event {
 
 /// Returns a message in which the Sentinel at server `number` names server `leader` as the primary.
 fn sentinel_event(number: u8, leader: u8, term: u64) -> Event {
-    message(number, &format!("s{number}"), "cache", leader, term)
+    message(number, "cache", leader, term)
 }
 
-fn message(number: u8, sender: &str, name: &str, leader: u8, term: u64) -> Event {
+fn message(number: u8, name: &str, leader: u8, term: u64) -> Event {
     let leader = server_address(leader);
     watched(
         number,
-        WatchReport::SentinelLeader(
-            sender.to_owned(),
-            SentinelLeader {
-                name: name.to_owned(),
-                address: leader,
-                term,
-            },
-        ),
+        WatchReport::SentinelLeader(SentinelLeader {
+            name: name.to_owned(),
+            address: leader,
+            term,
+        }),
     )
 }
 
@@ -324,7 +321,7 @@ fn the_sentinels_of_a_reused_host_do_not_count() {
                 Replica(None)
             },
         );
-        test_agent.handle(message(3, "stranger", name, primary, 90));
+        test_agent.handle(message(3, name, primary, 90));
         test_agent.check_later(
             3,
             if primary == 3 {
@@ -335,38 +332,6 @@ fn the_sentinels_of_a_reused_host_do_not_count() {
         );
         assert_eq!(test_agent.writer(), Some(1), "{name} at n{primary}");
         assert!(test_agent.agent.discovered.is_empty());
-    }
-}
-
-#[test]
-fn unknown_sentinels_with_the_same_name_do_not_promote_a_host_that_was_down() {
-    let mut test_agent = agent_with_named_leader();
-    test_agent.fail(3, Refused);
-    test_agent.now += Duration::from_secs(3);
-    test_agent.handle(sentinel_event(1, 1, 5));
-    test_agent.handle(message(3, "stranger", "cache", 3, 90));
-    test_agent.check_later(3, Leader(None));
-    assert_eq!(test_agent.writer(), Some(1));
-}
-
-#[test]
-fn a_newer_epoch_counts_from_a_known_sentinel_a_known_server_or_most_servers() {
-    for (sender, servers, were_gone) in [
-        ("s2", 2..=2, true),
-        ("new", 2..=2, false),
-        ("new", 2..=3, true),
-    ] {
-        let mut test_agent = agent_with_named_leader();
-        for number in servers.clone().filter(|_| were_gone) {
-            test_agent.fail(number, Refused);
-        }
-        test_agent.now += Duration::from_secs(3);
-        test_agent.handle(sentinel_event(1, 1, 5));
-        for number in servers {
-            test_agent.handle(message(number, sender, "cache", 2, 6));
-        }
-        test_agent.check_later(2, Leader(None));
-        assert_eq!(test_agent.writer(), Some(2), "{sender}");
     }
 }
 
