@@ -220,7 +220,7 @@ impl Pool {
                         verdict.reason,
                         Reason::Follows(Link::Disconnected | Link::OtherSite)
                     ),
-                backup: member.server.backup || is_last_resort || verdict.is_provisional,
+                backup: member.server.backup || is_last_resort,
                 rejects_clients: member.suspicion.rejects_clients(),
                 awaits_election: self.leadership.awaits_election,
                 suspect_leader: verdict.is_in_doubt,

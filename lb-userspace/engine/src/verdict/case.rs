@@ -126,6 +126,11 @@ impl Case<'_> {
         self.servers[index].word.is_some_and(|word| word.is_member)
     }
 
+    /// Returns true if the pool has had a leader, and this server has not been in its cluster.
+    pub(super) fn is_newcomer(&self, index: usize) -> bool {
+        self.last_leader.is_some() && !self.is_member(index)
+    }
+
     /// Returns the answer of a server that is not silent.
     pub(super) fn present(&self, index: usize) -> Option<&Answer> {
         let voice = &self.servers[index];
@@ -375,12 +380,6 @@ impl<'a> Facts<'a> {
 
     pub(super) fn is_followed(&self, leader: usize) -> bool {
         self.all().any(|other| self.follows(other, leader))
-    }
-
-    /// Returns true for a backup or found server without a follower. Its claim may only be a test.
-    pub(super) fn is_lone_spare(&self, index: usize) -> bool {
-        let voice = &self.servers[index];
-        (voice.is_backup || voice.origin == Origin::Found) && !self.is_followed(index)
     }
 
     /// Returns the number of voters that follow a server.

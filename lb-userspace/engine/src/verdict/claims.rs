@@ -130,7 +130,7 @@ impl Facts<'_> {
         index == leader || self.evidence.is_none() && self.cluster(index) == self.cluster(leader)
     }
 
-    fn claims(&self, index: usize) -> bool {
+    pub(super) fn claims(&self, index: usize) -> bool {
         let is_reported = self
             .present(index)
             .is_some_and(|answer| answer.report.role == Role::Leader);

@@ -1,7 +1,5 @@
 //! Turns the winning claim into a verdict for each server, and says what to remember.
 
-use std::collections::BTreeSet;
-
 use super::case::{Case, Facts, Origin};
 use super::{Link, Merit, Note, Reason, Ruling, SETTLE_TIME, Usability, Verdict, Wait, Witness};
 use crate::event::Role;
@@ -25,11 +23,6 @@ pub(crate) fn decide(case: Case<'_>) -> Ruling {
             && reasons.contains(&Some(Reason::Waits(Wait::Check)))
             && !facts.all().any(is_used),
         is_stand_in,
-        has_plain_reads: leader.is_some_and(|leader| {
-            let named = claimants.iter().filter(|&&index| facts.is_named(index));
-            facts.is_lone_spare(leader) && !facts.is_named(leader)
-                || is_stand_in && facts.followers(leader) == 0 && !named.eq([&leader])
-        }),
         cluster: facts.select_cluster(leader, &reasons),
         is_list_current: facts.is_list_current(),
         facts: &facts,
@@ -79,44 +72,18 @@ impl Facts<'_> {
     }
 
     /// Returns the identity of the cluster that gets the clients, or `None` if any may. Without a leader,
-    /// that is the last one while it answers, and then the largest without a waiting claim.
+    /// that is the last cluster, unless only other clusters answer.
     fn select_cluster(&self, leader: Option<usize>, reasons: &[Option<Reason>]) -> Option<&String> {
+        let successor = reasons.iter().position(is_about_to_lead);
+        if let Some(leader) = leader.or(successor) {
+            return self.cluster(leader);
+        }
         let last = self.record.cluster.as_ref();
-        let wins = |&index: &usize| {
-            matches!(
-                reasons[index],
-                Some(Reason::Unreachable(_) | Reason::Waits(Wait::Rise))
-            )
-        };
-        match leader.or(self.all().find(wins)) {
-            Some(leader) => return self.cluster(leader),
-            None if self.is_starting => return last,
-            None => {}
-        }
-        let waiting = self
+        let answering = self
             .all()
-            .filter(|&index| reasons[index] == Some(Reason::Waits(Wait::LastLeader)));
-        let waiting = Vec::from_iter(waiting.map(|index| self.cluster(index)));
-        let answering = self.all().filter(|&index| {
-            (self.role(index) != Role::Unknown || self.present(index).is_some())
-                && self.defeat(index).is_none()
-                && !matches!(
-                    reasons[index],
-                    Some(Reason::Uninvited | Reason::Waits(Wait::LastLeader))
-                )
-                && (self.cluster(index) == last || !waiting.contains(&self.cluster(index)))
-        });
-        let clusters = answering.filter_map(|index| {
-            let (own, has_role) = (self.cluster(index)?, self.role(index) != Role::Unknown);
-            Some(((has_role, Some(own) == last, self.size(index)), own))
-        });
-        let clusters = BTreeSet::from_iter(clusters);
-        let mut best = clusters.iter().rev();
-        match (best.next(), best.next()) {
-            (Some(first), Some(second)) if first.0 == second.0 => None,
-            (Some(&(_, cluster)), _) => Some(cluster),
-            (None, _) => last,
-        }
+            .filter(|&index| self.role(index) != Role::Unknown && self.defeat(index).is_none());
+        let clusters = Vec::from_iter(answering.map(|index| self.cluster(index)));
+        last.filter(|_| self.is_starting || clusters.is_empty() || clusters.contains(&last))
     }
 
     /// Returns false if most servers that answer are not in the member list. It is then left over from a
@@ -142,9 +109,6 @@ struct Decision<'a> {
     reasons: Vec<Option<Reason>>,
     leader: Option<usize>,
     is_stand_in: bool,
-    /// True if no named server follows a doubtful leader, and a plain balancer would not write to it. It
-    /// then proves nothing against the named replicas.
-    has_plain_reads: bool,
     /// True if another part has appeared beside the nodes in use. Their next checks show whether it has
     /// joined them. Until then, either could be the wrong one.
     awaits_part: bool,
@@ -192,15 +156,6 @@ impl Decision<'_> {
             {
                 (reason, Usability::Down)
             }
-            (None, _)
-                if is_replica
-                    && self.has_plain_reads
-                    && facts.is_named(index)
-                    && facts.defeat(index).is_none()
-                    && !is_removed =>
-            {
-                (Reason::Follows(Link::Unproven), Usability::Up)
-            }
             (None, _) if is_standby && !is_replica => (Reason::NoClaim, Usability::Up),
             (None, _) if is_standby => {
                 let link = self
@@ -224,22 +179,16 @@ impl Decision<'_> {
             (Reason::Follows(_), Some(vote)) => Some(vote.epoch),
             _ => facts.term(index),
         };
-        let is_suspect = match reason {
-            Reason::Leads(_) => facts.is_lone_spare(index) || self.has_plain_reads,
-            Reason::Follows(link) => link == Link::OtherHistory,
-            Reason::Lost(_) => false,
-            _ => {
-                matches!(usability, Usability::Down | Usability::Draining) && !voice.is_left_behind
-            }
-        };
+        let is_refused = matches!(
+            reason,
+            Reason::Foreign | Reason::Unlisted | Reason::Follows(Link::OtherHistory)
+        );
         // Without roles, each reader can write, too.
-        let is_confirmed = match facts.evidence {
-            Some(_) => (self.leader_since(index))
-                .is_some_and(|leader| !self.is_stand_in && !facts.is_lone_spare(leader)),
-            None => self.leader.is_some(),
-        };
+        let confirming = facts
+            .evidence
+            .map_or(self.leader, |_| self.leader_since(index));
         Verdict {
-            is_provisional: is_suspect && !is_confirmed,
+            is_provisional: is_refused && confirming.is_none() && !voice.is_left_behind,
             is_in_doubt: usability == Usability::Up && self.is_in_doubt(index, &reason),
             reason,
             usability,
@@ -249,13 +198,7 @@ impl Decision<'_> {
 
     fn is_in_doubt(&self, index: usize, reason: &Reason) -> bool {
         let (facts, voice) = (self.facts, &self.facts.servers[index]);
-        let has_successor = |other: usize| {
-            other != index
-                && matches!(
-                    self.reasons[other],
-                    Some(Reason::Unreachable(_) | Reason::Waits(Wait::Rise))
-                )
-        };
+        let has_successor = |other: usize| other != index && is_about_to_lead(&self.reasons[other]);
         facts.last_leader == Some(index)
             && self.leader.is_none()
             && facts.evidence.is_some()
@@ -366,6 +309,14 @@ impl Decision<'_> {
         let old = voice.word?.defeat()?.clone();
         Some(Note::Loses(Defeat { winner, ..old }))
     }
+}
+
+/// Returns true for the best claim if only this balancer's checks keep the writes from it.
+const fn is_about_to_lead(reason: &Option<Reason>) -> bool {
+    matches!(
+        reason,
+        Some(Reason::Unreachable(_) | Reason::Waits(Wait::Rise))
+    )
 }
 
 /// Without roles, a refused server has to lose all its clients, because each of them can write.

@@ -76,8 +76,7 @@ pub(crate) struct Verdict {
     /// True for the last leader while nothing proves that it has lost its role. One failed check may
     /// be the start of a failover, or a short overload, so its open connections continue.
     pub(crate) is_in_doubt: bool,
-    /// True if nothing has confirmed which servers are the cluster, and this one is refused as a
-    /// stranger, or may lead only for a test. Its readers stay, and new ones prefer other servers.
+    /// True if it is refused as a stranger, and no leader has confirmed that yet. Its readers stay.
     pub(crate) is_provisional: bool,
 }
 

@@ -1,8 +1,11 @@
 //! The sources of replicas, where a replica can accept writes or follow a wrong server.
 
+use std::cmp::Ordering;
+
 use lb_config::Evidence;
 
 use super::Link;
+use super::answer::Answer;
 use super::case::{Facts, Origin};
 use crate::event::Role;
 use crate::record::Promotion;
@@ -67,125 +70,62 @@ impl Facts<'_> {
         })
     }
 
-    /// Returns how well a replica follows the leader. An election leaves no replica behind.
+    /// Returns how well a replica follows the leader.
     pub(super) fn link(&self, index: usize, leader: Option<usize>) -> Link {
-        if self.is_astray(index, leader) {
-            return Link::OtherHistory;
-        }
-        let has_other_leader = self.evidence == Some(Evidence::Election)
-            && self.present(index).is_some()
-            && leader.is_some_and(|leader| !self.follows(index, leader));
-        let fitting = match has_other_leader || self.has_unknown_source(index) {
-            true => Link::Unproven,
-            false => Link::Current,
-        };
-        let (Some(answer), Some(evidence @ (Evidence::Lock | Evidence::Claim))) =
-            (self.servers[index].answer, self.evidence)
+        let Some(Answer {
+            report, confirmed, ..
+        }) = self.servers[index].answer
         else {
-            return fitting;
+            return Link::Current;
         };
-        let (report, has_lock) = (&answer.report, evidence == Evidence::Lock);
-        if answer.confirmed == Role::Leader && !report.has_both_roles {
-            return leader.map_or(Link::Disconnected, |_| Link::Stopped);
-        }
-        let is_named = self.is_named(index);
-        let terms = report
+        let has_lock = self.evidence == Some(Evidence::Lock);
+        let is_found = self.servers[index].origin == Origin::Found;
+        let is_stopped = *confirmed == Role::Leader && !report.has_both_roles;
+        let term = leader.map_or(self.record.term, |leader| self.term(leader));
+        let term = report
             .term
-            .zip(leader.map_or(self.record.term, |leader| self.term(leader)));
-        let has_other_term = terms.is_some_and(|(own, term)| own != term);
+            .zip(term)
+            .map_or(Ordering::Equal, |(own, term)| own.cmp(&term));
         let Some(leader) = leader else {
-            let has_left = self.record.leader.is_some() && !self.is_member(index);
-            return match self.servers[index].origin {
-                Origin::Found if has_left => Link::OtherHistory,
-                _ if !has_other_term || !has_lock => Link::Current,
-                // It may also follow a leader that this balancer does not reach.
-                Origin::Named => Link::Disconnected,
-                _ => Link::OtherHistory,
+            return match () {
+                () if is_found && self.is_newcomer(index) => Link::OtherHistory,
+                () if is_stopped || has_lock && term.is_ne() => Link::Disconnected,
+                () => Link::Current,
             };
         };
-        if is_named && self.is_lone_spare(leader) {
-            return Link::Unproven;
+        // An election leaves no replica behind.
+        if self.evidence == Some(Evidence::Election) {
+            return if self.follows(index, leader) {
+                Link::Current
+            } else {
+                Link::Unproven
+            };
         }
         let other_source = report
             .leader
             .as_ref()
             .filter(|node| !self.has_node(leader, node));
-        let is_followed = |other: usize| {
-            has_other_term && self.term(other) == report.term
-                || other_source.is_some_and(|node| self.has_node(other, node))
-        };
-        let is_its_leader = |other: usize| {
-            is_followed(other)
-                && self
-                    .present(other)
-                    .is_some_and(|answer| answer.report.role == Role::Leader)
-                && !self.is_writable_replica(other)
-        };
+        let follows_rival = |other: usize| self.claims(other) && self.follows(index, other);
         // A replica of Redis has the ID of its history as its own ID.
-        let has_other_history = other_source.is_some()
-            && other_source == report.node_id.as_ref()
-            && self.present(leader).is_some()
-            || self.servers[index].origin == Origin::Found && self.has_unknown_source(index);
-        let is_ahead = (has_lock || !is_named) && terms.is_some_and(|(own, term)| own > term);
-        if is_ahead
-            || has_other_history
-            || (has_other_term || other_source.is_some()) && self.all().any(is_its_leader)
-        {
-            // A leader without a follower may itself have been replaced.
-            let is_replaced = |other: usize| {
-                let defeat = self.servers[other].word.and_then(|word| word.defeat());
-                is_followed(other) && defeat.is_some_and(|defeat| defeat.is_replaced)
-            };
-            let is_proven = is_ahead
-                || terms.is_some_and(|(own, term)| own < term)
-                || self.is_followed(leader)
-                || self.all().any(is_replaced);
-            return match is_proven || !is_named || report.is_disconnected {
-                true => Link::OtherHistory,
-                false => Link::Unproven,
-            };
-        }
+        let has_own_history = other_source.is_some_and(|node| self.has_node(index, node))
+            || term.is_gt() && (has_lock || is_found);
         // Without a lock, the term that a replica reports can be a checkpoint behind.
-        let is_behind = has_other_term && (has_lock || report.lag > Some(0));
+        let is_behind = term.is_ne() && (has_lock || report.lag > Some(0));
         // An asynchronous replica of a MySQL group has no identity.
-        let is_elsewhere = self.cluster(index) != self.cluster(leader)
-            && (self.cluster(index).is_some() || self.has_unknown_source(index));
+        let is_elsewhere = self
+            .cluster(index)
+            .is_some_and(|own| Some(own) != self.cluster(leader));
         match () {
-            () if is_elsewhere && is_behind => Link::OtherHistory,
+            () if is_stopped => Link::Stopped,
+            () if has_own_history || is_elsewhere && is_behind => Link::OtherHistory,
+            () if !self.follows(index, leader) && self.all().any(follows_rival) => {
+                Link::OtherHistory
+            }
+            () if is_found && self.has_unknown_source(index) => Link::OtherHistory,
             () if is_elsewhere => Link::OtherSite,
             () if report.is_disconnected || is_behind => Link::Disconnected,
-            () => fitting,
+            () if self.has_unknown_source(index) => Link::Unproven,
+            () => Link::Current,
         }
-    }
-
-    /// Returns true for a discovered replica that follows another leader than all named replicas of its
-    /// cluster, while no leader shows which is right. A plain balancer would only read from the named ones.
-    fn is_astray(&self, index: usize, leader: Option<usize>) -> bool {
-        let course = |other: usize| {
-            let report = &self.present(other)?.report;
-            Some((
-                &report.leader,
-                report
-                    .term
-                    .filter(|_| self.evidence == Some(Evidence::Lock)),
-            ))
-        };
-        let mut named = self.voters.iter().copied().filter(|&other| {
-            self.is_named(other)
-                && self.role(other) == Role::Replica
-                && self.cluster(other) == self.cluster(index)
-                && !self.servers[other].is_removed
-                && self
-                    .present(other)
-                    .is_some_and(|answer| !answer.report.is_disconnected)
-        });
-        !self.is_named(index)
-            && leader.is_none_or(|leader| self.record.is_stand_in && !self.is_named(leader))
-            && named.clone().next().is_some()
-            && !named.any(|other| {
-                course(other) == course(index)
-                    || self.follows(index, other)
-                    || self.follows(other, index)
-            })
     }
 }
