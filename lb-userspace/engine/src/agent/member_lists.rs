@@ -71,8 +71,7 @@ impl Agent {
             pool.discovery.record_end(now, address, report.is_ok());
         }
         let is_leader = match pool.leader() {
-            // A stranger's list must not remove the servers that may get the writes back.
-            Some((leader, _)) if leader.server.name == *server => !pool.record.is_stand_in,
+            Some((leader, _)) if leader.server.name == *server => true,
             None if informed_servers(pool).contains(&server) => !pool.has_roles(),
             Some(_) | None => return actions,
         };

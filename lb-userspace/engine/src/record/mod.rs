@@ -39,8 +39,6 @@ pub(crate) struct Record {
     pub(crate) term: Option<u64>,
     /// When it was selected. `None` until the record is saved.
     pub(crate) since_unix_ms: Option<u64>,
-    /// True if it is a stranger that has the writes only because the leader was gone.
-    pub(crate) is_stand_in: bool,
     /// The name under which Sentinels have announced the leader.
     pub(crate) primary_name: Option<String>,
     /// Only for peers of release 0.3.0: how often the terms have started again.
@@ -222,10 +220,6 @@ pub struct Testimony {
     /// Its leader, if that has passed the last check, and this check is recent.
     pub(crate) leader: Option<Claim>,
     pub(crate) leader_since_unix_ms: Option<u64>,
-    /// See [`Record::is_stand_in`]. Releases up to 0.4.0 lack this.
-    pub(crate) is_stand_in: bool,
-    /// True if the leader is no stand-in, and most members follow it. Releases up to 0.4.0 lack this.
-    pub(crate) has_majority: bool,
     /// The servers that have ever lost. Release 0.3.0 lacks this.
     pub(crate) standings: Option<Vec<(SocketAddr, Standing)>>,
     /// The present addresses of its named servers. Release 0.3.0 lacks this.

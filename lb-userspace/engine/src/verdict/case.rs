@@ -53,8 +53,6 @@ pub(crate) struct Voice<'a> {
     pub(crate) company: Company,
     /// The balancer whose word stands in `answer`, because this one gets no answer.
     pub(crate) heard_by: Option<IpAddr>,
-    /// True if a peer writes to it, and sees most members follow it.
-    pub(crate) has_majority_at_peer: bool,
     /// Since when it has had the writes of this balancer or of a peer, in Unix time.
     pub(crate) has_writes_since: Option<u64>,
 }
@@ -390,10 +388,34 @@ impl<'a> Facts<'a> {
             .count()
     }
 
-    /// Returns true if a leader and its followers are most of the members.
-    pub(super) fn has_majority(&self, leader: usize) -> bool {
-        let followers = self.members().filter(|&other| self.follows(other, leader));
-        2 * (followers.count() + 1) > self.members().count()
+    /// Returns true if the file names a server, or it has been in the pool's cluster.
+    pub(super) fn is_known(&self, index: usize) -> bool {
+        self.is_named(index) || self.is_member(index)
+    }
+
+    /// Returns true if `other` is this `leader` or follows it.
+    pub(super) fn supports(&self, other: usize, leader: usize) -> bool {
+        self.is_with(other, leader) || self.follows(other, leader)
+    }
+
+    /// Returns the number of voters that answer, and support a server.
+    pub(super) fn support(&self, leader: usize) -> usize {
+        let voters = self.answering().filter(|&other| self.is_voter(other));
+        voters.filter(|&voter| self.supports(voter, leader)).count()
+    }
+
+    /// Returns the servers that have a role, without their second addresses.
+    pub(super) fn answering(&self) -> impl Iterator<Item = usize> + Clone {
+        self.all()
+            .filter(|&index| self.aliases[index].is_none() && self.role(index) != Role::Unknown)
+    }
+
+    /// Returns true if most known servers that answer support a server, and it is not alone.
+    pub(super) fn is_backed(&self, leader: usize) -> bool {
+        let known = self.answering().filter(|&other| self.is_known(other));
+        let (with, against): (Vec<_>, Vec<_>) =
+            known.partition(|&other| self.supports(other, leader));
+        with.len() > against.len() && with != [leader]
     }
 
     /// Returns the number of voters that answer in the cluster of a server.

@@ -1,7 +1,6 @@
 //! Decides which claim to lead wins.
 //!
 //! 1. The leader of named servers that have long been a healthy cluster wins, whatever else is known.
-//!    Against a stand-in, so does a leader that a peer sees most members follow.
 //! 2. A claim is refused if a present answer shows a newer leader, if it has lost before, or if nothing
 //!    shows that its server belongs to the cluster.
 //! 3. The remaining claims are ranked. If the best two are equal, there is no leader: it is better to
@@ -16,41 +15,30 @@ use super::case::{Facts, Origin};
 use super::terms::Contradiction;
 use super::{Merit, Reason, SETTLE_TIME, Wait};
 use crate::event::Role;
-use crate::record::{are_related, cluster_name};
+use crate::record::are_related;
 
 /// The order of claims that nothing refuses. The first field that differs decides.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     is_voted: bool,
-    has_writes: Option<Tenure>,
+    is_backed: bool,
+    /// Of the writers of different balancers, the older one wins.
+    has_writes: Option<Reverse<(u64, SocketAddr)>>,
     is_regular: bool,
-    /// Of two equal clusters, the last one wins, and then one with its name, as after an upgrade.
-    size: (usize, bool, bool),
-    is_named: bool,
     place: Option<Reverse<usize>>,
-}
-
-/// The order of servers that have the writes of different balancers. The present answers come first,
-/// because the older choice is often that of a balancer which has missed a change.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Tenure {
-    /// True for the choice of `lb accept` or of release 0.3.0, which cannot yield. Both have the time 0.
-    is_fixed: bool,
-    has_voter: bool,
-    followers: usize,
-    is_regular: bool,
-    since: Reverse<(u64, SocketAddr)>,
+    /// Of two equal clusters, the last one wins.
+    support: (usize, bool),
 }
 
 impl Rank {
     fn merit_over(self, other: Self) -> Option<Merit> {
         let fields = [
             (self.is_voted != other.is_voted, Merit::Vote),
+            (self.is_backed != other.is_backed, Merit::Backed),
             (self.has_writes != other.has_writes, Merit::HasWrites),
             (self.is_regular != other.is_regular, Merit::NoBackup),
-            (self.size != other.size, Merit::LargestCluster),
-            (self.is_named != other.is_named, Merit::Named),
             (self.place != other.place, Merit::FirstInFile),
+            (self.support != other.support, Merit::Support),
         ];
         fields
             .into_iter()
@@ -63,20 +51,9 @@ impl Facts<'_> {
     /// except in a pool without roles.
     pub(super) fn judge_claims(&self) -> Vec<(usize, Reason)> {
         let claimants = Vec::from_iter(self.all().filter(|&index| self.claims(index)));
-        let healthy = self
-            .healthy_leader(&claimants)
-            .map(|leader| (leader, Merit::HealthyCluster));
-        // Peers do not hear of a stand-in's wins, so the balancers would go on writing to two servers.
-        let of_peer = claimants.iter().find(|&&index| {
-            self.record.is_stand_in
-                && self.last_leader != Some(index)
-                && self.servers[index].has_majority_at_peer
-                && self.role(index) == Role::Leader
-        });
-        if let Some((leader, merit)) = healthy.or(of_peer.map(|&leader| (leader, Merit::HasWrites)))
-        {
+        if let Some(leader) = self.healthy_leader(&claimants) {
             let reason = |index| match self.is_with(index, leader) {
-                true => Reason::Leads(merit),
+                true => Reason::Leads(Merit::HealthyCluster),
                 false => Reason::Beside(leader),
             };
             return claimants
@@ -91,10 +68,7 @@ impl Facts<'_> {
         );
         let open = reasons.iter().filter(|(_, refusal)| refusal.is_none());
         let open = Vec::from_iter(open.map(|&(index, _)| index));
-        let ranks = Vec::from_iter(
-            open.iter()
-                .map(|&index| (self.rank(index, &open), Reverse(index))),
-        );
+        let ranks = Vec::from_iter(open.iter().map(|&index| (self.rank(index), Reverse(index))));
         let best = ranks.iter().max().map(|&(rank, Reverse(best))| {
             let others = ranks
                 .iter()
@@ -225,60 +199,25 @@ impl Facts<'_> {
             && !self.lacks_majority(index)
     }
 
-    fn rank(&self, index: usize, open: &[usize]) -> Rank {
-        let (voice, cluster) = (&self.servers[index], self.cluster(index));
-        let last = self.record.cluster.as_ref();
-        let has_writes = voice.has_writes_since.filter(|_| {
-            !open
-                .iter()
-                .any(|&other| other != index && self.yields(index, other))
-        });
-        let is_pair = |source| open.contains(&source) && self.source(source) == Some(index);
+    fn rank(&self, index: usize) -> Rank {
+        let voice = &self.servers[index];
+        let is_paired = self
+            .source(index)
+            .is_some_and(|source| self.source(source) == Some(index));
         Rank {
             is_voted: self.voted == Some(index),
-            has_writes: has_writes.map(|since| Tenure {
-                is_fixed: since == 0,
-                has_voter: self.size(index) > 0,
-                followers: self.followers(index),
-                is_regular: self.is_named(index) && !voice.is_backup,
-                since: Reverse((since, voice.address)),
-            }),
+            // Replicas may follow either server of a pair.
+            is_backed: self.is_backed(index) && !self.is_newcomer(index) && !is_paired,
+            has_writes: voice
+                .has_writes_since
+                .map(|since| Reverse((since, voice.address))),
             is_regular: !voice.is_backup,
-            size: (
-                self.size(index),
-                cluster == last,
-                cluster_name(cluster) == cluster_name(last),
+            place: is_paired.then_some(Reverse(index)),
+            support: (
+                self.support(index),
+                self.cluster(index) == self.record.cluster.as_ref(),
             ),
-            is_named: voice.origin == Origin::Named,
-            place: self
-                .source(index)
-                .is_some_and(is_pair)
-                .then_some(Reverse(index)),
         }
-    }
-
-    /// Returns true if having the writes does not count for a server against `other`: it only stands in,
-    /// or most named servers have left it for `other`.
-    fn yields(&self, index: usize, other: usize) -> bool {
-        let (voice, rival) = (&self.servers[index], &self.servers[other]);
-        let is_stand_in = self.record.is_stand_in
-            && self
-                .last_leader
-                .is_some_and(|last| self.is_with(index, last));
-        let is_deserted = !self.are_apart(other, index)
-            && self.is_voter(other)
-            && self.followers(index) == 0
-            && 2 * (self.followers(other) + 1) > self.voters.len().max(2);
-
-        let support = |leader| (self.size(leader), self.followers(leader));
-        let is_larger =
-            support(other) > support(index) && self.is_followed(other) >= self.is_followed(index);
-        is_stand_in
-            && (is_larger
-                || voice.is_backup
-                    && !rival.is_backup
-                    && are_related(self.cluster(index), self.cluster(other)))
-            || is_deserted && rival.has_writes_since.is_none()
     }
 
     /// Returns what the best claim still has to wait for before it gets the writes.
@@ -294,47 +233,22 @@ impl Facts<'_> {
             Some(vote) if vote.awaits_server(self, self.voted) => Some(Wait::FirstChecks),
             // With a newer term, the old leader has already been replaced.
             _ if !voice.is_up && !is_newer => Some(Wait::Rise),
-            _ if self.has_claimed_beside(index) && self.may_return(index) => Some(Wait::LastLeader),
-            _ if self.is_apart_from_election(index) => Some(Wait::LastLeader),
-            _ => None,
+            _ => self.awaits_last_leader(index).then_some(Wait::LastLeader),
         }
     }
 
-    /// Returns true for a server of another cluster while the last one may still work: its leader hangs, or
-    /// its replicas answer. After a short time, that only counts if a plain balancer has no writer either.
-    fn is_apart_from_election(&self, index: usize) -> bool {
-        let last = self.record.cluster.as_ref();
-        let waits = |other| {
-            self.present(other).is_some()
-                && self.role(other) == Role::Replica
-                && self.cluster(other) == last
+    /// Returns true for a lone rival while the last leader may only be restarting, and for a server of
+    /// another cluster while the last cluster may be electing a successor.
+    fn awaits_last_leader(&self, index: usize) -> bool {
+        let Some((last, led)) = self.last_leader.zip(self.last_led) else {
+            return false;
         };
-        let hangs = |last| self.present(last).is_none() && self.servers[last].may_serve;
-        let has_rival =
-            |&other: &usize| self.role(other) == Role::Leader && self.are_apart(other, index);
-        let is_recent = self
-            .last_led
-            .is_some_and(|led| self.now < led + SETTLE_TIME);
-        (is_recent && self.last_leader != Some(index) || self.voters.iter().any(has_rival))
-            && !self.record.is_stand_in
-            && !are_related(self.cluster(index), last)
-            && (self.all().any(waits) || is_recent && self.last_leader.is_some_and(hangs))
-    }
-
-    /// Returns true if the last leader may only be restarting, or its larger cluster may be electing
-    /// another one.
-    fn may_return(&self, index: usize) -> bool {
-        self.last_leader
-            .zip(self.last_led)
-            .is_some_and(|(last, led)| {
-                let is_planned = self.present(last).is_some()
-                    && !self.are_apart(last, index)
-                    && !self.servers[index].is_backup;
-                let is_gone =
-                    self.role(last) != Role::Leader && !self.follows(last, index) && !is_planned;
-                (self.now < led + SETTLE_TIME || self.size(last) > self.size(index))
-                    && !self.is_with(index, last)
-                    && is_gone
-            })
+        let cluster = self.record.cluster.as_ref();
+        let is_stranger = !are_related(self.cluster(index), cluster)
+            && self.answering().any(|other| self.cluster(other) == cluster);
+        self.now < led + SETTLE_TIME
+            && !self.is_with(index, last)
+            && self.role(last) != Role::Leader
+            && (self.is_lone_rival(index) || is_stranger)
     }
 }

@@ -16,13 +16,11 @@ pub(crate) fn decide(case: Case<'_>) -> Ruling {
     }
     let leads = |&index: &usize| matches!(reasons[index], Some(Reason::Leads(_)));
     let leader = facts.last_leader.into_iter().chain(facts.all()).find(leads);
-    let is_stand_in = leader.is_some_and(|leader| facts.is_stand_in(leader));
     let is_used = |index: usize| leads(&index) && facts.servers[index].is_in_use;
     let decision = Decision {
         awaits_part: facts.evidence.is_none()
             && reasons.contains(&Some(Reason::Waits(Wait::Check)))
             && !facts.all().any(is_used),
-        is_stand_in,
         cluster: facts.select_cluster(leader, &reasons),
         is_list_current: facts.is_list_current(),
         facts: &facts,
@@ -36,8 +34,6 @@ pub(crate) fn decide(case: Case<'_>) -> Ruling {
         notes: facts.all().filter_map(note).collect(),
         verdicts,
         leader,
-        is_stand_in,
-        has_majority: !is_stand_in && leader.is_some_and(|leader| facts.has_majority(leader)),
         left_behind: facts.left_behind(),
         vote: facts.vote.clone(),
     }
@@ -108,7 +104,6 @@ struct Decision<'a> {
     /// For each server that claims to lead.
     reasons: Vec<Option<Reason>>,
     leader: Option<usize>,
-    is_stand_in: bool,
     /// True if another part has appeared beside the nodes in use. Their next checks show whether it has
     /// joined them. Until then, either could be the wrong one.
     awaits_part: bool,
@@ -249,7 +244,9 @@ impl Decision<'_> {
         }
         let leader = self.leader.filter(|_| !facts.is_starting)?;
         if has_led {
-            return replaced_by(facts.claim(leader));
+            // Only a term can show that a lone rival has the newer data.
+            let is_proven = !facts.is_lone_rival(leader) || facts.term(leader) > facts.term(index);
+            return replaced_by(facts.claim(leader)).filter(|_| is_proven);
         }
         self.note_beside(index, self.leader_since(index)?, &verdict.reason)
     }
@@ -282,8 +279,6 @@ impl Decision<'_> {
                 return Some(Note::HasLeft);
             }
             Reason::Follows(_) | Reason::Alias(_) => return None,
-            // The replicas of the last cluster must get their readers back if a stand-in fails.
-            Reason::Foreign if self.is_stand_in && claim.role == Role::Replica => return None,
             Reason::Foreign if !claim.is_related_to(&winner) => voice.has_passed,
             _ => {
                 claims

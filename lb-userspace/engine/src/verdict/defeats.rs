@@ -19,8 +19,7 @@ impl Facts<'_> {
         // was replaced needs more, because an old primary can be one of two servers.
         let has_support = (is_unrelated || !defeat.is_replaced)
             && 2 * support >= self.voters.len() + usize::from(defeat.is_replaced);
-        // Two balancers can have seen opposite changes while they were separated. The wins of a stand-in
-        // prove nothing.
+        // Two balancers can have seen opposite changes while they were separated.
         let is_mutual = || {
             let winner = self.servers[self.index_at(defeat.winner.address)?].word?;
             let lost = winner.defeat()?;
@@ -52,7 +51,6 @@ impl Facts<'_> {
             || has_lost_to_outsider
             || has_new_term
             || is_mutual() == Some(true)
-                && !(self.record.is_stand_in && self.last_leader == Some(index))
             || self.gives_way(&defeat.winner, index) && !self.is_rebuilt_apart(defeat)
             || self.has_rejoined(index);
         (defeat.claim.covers(&claim) && !has_ended).then_some(defeat)

@@ -157,16 +157,16 @@ pub(crate) enum Merit {
     Vote,
     /// No other claim counts.
     OnlyClaim,
+    /// Most known servers that answer follow it.
+    Backed,
     /// It already has the writes.
     HasWrites,
     /// The other claim is that of a backup server.
     NoBackup,
-    /// Its cluster has most named servers.
-    LargestCluster,
-    /// The file does not name the other server.
-    Named,
     /// Of two servers that follow each other, it comes first in the file.
     FirstInFile,
+    /// More named servers support it.
+    Support,
 }
 
 /// How well a replica follows the leader.
@@ -229,10 +229,6 @@ pub(crate) struct Ruling {
     pub(crate) verdicts: Vec<Verdict>,
     /// The leader. Without roles, a server of the selected cluster.
     pub(crate) leader: Option<usize>,
-    /// See [`crate::record::Record::is_stand_in`].
-    pub(crate) is_stand_in: bool,
-    /// True if the leader is no stand-in, and most members follow it.
-    pub(crate) has_majority: bool,
     /// The discovered servers whose cluster the named ones have left.
     pub(crate) left_behind: Vec<usize>,
     pub(crate) vote: Option<Vote>,

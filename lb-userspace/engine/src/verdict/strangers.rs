@@ -2,7 +2,7 @@
 
 use lb_config::Evidence;
 
-use super::answer::{Age, Answer};
+use super::answer::Answer;
 use super::case::{Facts, Origin};
 use crate::event::Role;
 use crate::record::{are_related, cluster_name};
@@ -164,42 +164,14 @@ impl Facts<'_> {
         self.insiders().any(dissents) || dissenters.count() > followers.count()
     }
 
-    /// Returns true if nothing shows that `leader` is the successor of the last leader, and most named
-    /// servers are not with it.
-    pub(super) fn is_stand_in(&self, leader: usize) -> bool {
-        let support = match self.evidence {
-            Some(_) => usize::from(self.is_voter(leader)) + self.followers(leader),
-            None => self.size(leader),
-        };
-        let is_elected = self.elects_without_identity(leader)
-            && (self.is_inside(leader) || self.has_majority(leader));
-        let is_stranger = self.last_leader.is_some_and(|last| {
-            if self.is_with(leader, last) {
-                return self.record.is_stand_in;
-            }
-            let clusters = [self.record.cluster.as_ref(), self.cluster(last)];
-            let is_unrelated = clusters
-                .iter()
-                .any(|&old| !are_related(self.cluster(leader), old));
-            let is_failback = self.servers[last].is_backup && !self.servers[leader].is_backup;
-            let was_rival = self.has_claimed_beside(leader) && !self.follows(last, leader);
-            self.elects_without_identity(leader)
-                || self.role(last) != Role::Leader && (is_unrelated || was_rival)
-                || self.record.is_stand_in && !self.are_apart(last, leader) && !is_failback
-        });
-        is_stranger && !is_elected && 2 * support <= self.voters.len()
-    }
-
-    /// Returns true if a server already made its claim while the last leader worked.
-    pub(super) fn has_claimed_beside(&self, index: usize) -> bool {
-        let since = self.servers[index]
-            .answer
-            .filter(|answer| answer.age != Age::Assumed)
-            .map(|answer| answer.since);
-        since.is_some()
-            && since <= self.last_led
+    /// Returns true if a server already made its claim while the last leader worked, and nothing
+    /// shows a promotion. It is then more likely a broken replica or a test than a successor.
+    pub(super) fn is_lone_rival(&self, index: usize) -> bool {
+        self.present(index)
+            .is_some_and(|answer| Some(answer.since) <= self.last_led)
             && self.voted != Some(index)
             && self.source(index).is_none()
+            && !self.is_backed(index)
     }
 
     /// Returns the discovered servers that have stayed in the cluster which the named ones have left.

@@ -104,7 +104,7 @@ impl Pool {
         let record = &mut self.record;
         (record.leader, record.cluster, record.term) = (Some(name.clone()), winner.cluster, term);
         // The operator's choice counts as older than the leader of each peer.
-        (record.since_unix_ms, record.is_stand_in) = (Some(0), false);
+        record.since_unix_ms = Some(0);
         record.restarts = record.restarts.saturating_add(1);
         self.leadership.last_led = None;
         let mut actions = Vec::new();

@@ -133,8 +133,7 @@ impl Pool {
             match note {
                 Note::Belongs => {
                     let member = &mut self.members[index];
-                    member.has_stayed |=
-                        !ruling.is_stand_in && member.has_passed() && !member.is_overdue;
+                    member.has_stayed |= member.has_passed() && !member.is_overdue;
                     let word = self.word_mut(index);
                     word.is_member = true;
                     if ruling.leader != Some(index) {
@@ -204,7 +203,6 @@ impl Pool {
                 to,
             }));
         }
-        record.is_stand_in = ruling.is_stand_in;
         if is_new_cluster || record.leader.as_ref() != Some(name) {
             self.discovery.resume();
             // Without roles, the cluster has the writes, whichever server stands for it.

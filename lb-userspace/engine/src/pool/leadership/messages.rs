@@ -243,12 +243,8 @@ impl Pool {
                 "leads, because it already has the writes, and no newer leader has replaced it"
             }
             (Merit::NoBackup, _) => "leads, because the other claim is that of a backup server",
-            (Merit::LargestCluster, _) => {
-                "leads, because its cluster has most of the named servers"
-            }
-            (Merit::Named, _) => {
-                "leads, because the file does not name the other server that claims to"
-            }
+            (Merit::Backed, _) => "leads, because most servers that answer follow it",
+            (Merit::Support, _) => "leads, because its cluster has more of the named servers",
             (Merit::FirstInFile, _) => {
                 "leads, because it comes first of two servers that replicate from each other"
             }

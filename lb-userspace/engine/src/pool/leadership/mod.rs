@@ -46,8 +46,6 @@ pub(crate) struct Leadership {
     told_at: Option<Instant>,
     /// True if a claim is refused, so time alone can change a verdict.
     is_contested: bool,
-    /// See [`Ruling::has_majority`].
-    has_majority: bool,
     pub(super) sentinels: Sentinels,
     pub(crate) vote: Option<Vote>,
     peers: BTreeMap<IpAddr, Hearsay>,
@@ -75,7 +73,6 @@ impl Leadership {
             previous_writer: None,
             told_at: None,
             is_contested: false,
-            has_majority: false,
             sentinels: Sentinels::default(),
             vote: None,
             peers: BTreeMap::new(),
@@ -208,7 +205,6 @@ impl Pool {
     fn store_verdicts(&mut self, now: Instant, ruling: Ruling, actions: &mut Vec<Action>) -> bool {
         let mut has_new_doubt = false;
         self.leadership.vote = ruling.vote;
-        self.leadership.has_majority = ruling.has_majority;
         // A later answer may show that the last leader has lost.
         self.leadership.is_contested = ruling.leader.is_none() && self.record.leader.is_some();
         for (index, verdict) in ruling
@@ -304,7 +300,6 @@ impl Pool {
                 word,
                 company: member.company,
                 heard_by: None,
-                has_majority_at_peer: false,
                 has_writes_since: has_writes.then(|| self.record.since_unix_ms.unwrap_or(u64::MAX)),
             }
         });

@@ -10,7 +10,7 @@ use lb_config::Origin;
 use crate::action::Action;
 use crate::event::Role;
 use crate::pool::Pool;
-use crate::record::{Claim, Defeat, Standing, Testimony, Word, release_0_3};
+use crate::record::{Claim, Defeat, Standing, Testimony, release_0_3};
 use crate::verdict::answer::{Age, Answer};
 use crate::verdict::case::{self, Voice};
 use crate::verdict::parts::Company;
@@ -33,12 +33,10 @@ impl Hearsay {
             now < answer.since + STEADY_TIME
                 && answer.identity.cluster != pool.record.cluster
                 && pool.is_working()
-                && !pool.record.is_stand_in
         })
     }
 
     /// Adds the peer's leader to the input of the decision. Its answer counts if this balancer gets none.
-    /// A stand-in only counts against another stand-in, or breaks a tie between claims.
     pub(super) fn add_leader<'a>(
         &'a self,
         peer: IpAddr,
@@ -50,12 +48,7 @@ impl Hearsay {
         else {
             return;
         };
-        let is_believed = !self.testimony.is_stand_in || pool.record.is_stand_in;
-        if !is_believed && pool.is_working() {
-            return;
-        }
-        if is_believed
-            && servers.iter().all(|voice| voice.address != leader.address)
+        if servers.iter().all(|voice| voice.address != leader.address)
             && pool.shares_names_with(peer)
         {
             servers.push(unknown_server(leader.address));
@@ -68,8 +61,7 @@ impl Hearsay {
             if voice.is_left_behind {
                 continue;
             }
-            if is_believed
-                && voice.address == leader.address
+            if voice.address == leader.address
                 && !voice.answer.is_some_and(is_heard)
                 && (has_roles || !voice.is_up)
             {
@@ -81,7 +73,6 @@ impl Hearsay {
                 .and_then(|answer| answer.identity.cluster.as_ref());
             if (voice.address == leader.address || !has_roles) && cluster == leader.cluster.as_ref()
             {
-                voice.has_majority_at_peer |= self.testimony.has_majority;
                 voice.has_writes_since =
                     Some(voice.has_writes_since.map_or(since, |own| own.min(since)));
             }
@@ -109,7 +100,6 @@ fn unknown_server<'a>(address: SocketAddr) -> Voice<'a> {
         word: None,
         company: Company::default(),
         heard_by: None,
-        has_majority_at_peer: false,
         has_writes_since: None,
     }
 }
@@ -147,22 +137,17 @@ impl Pool {
         // An agent that was frozen has answers from before.
         let is_recent = |led| now < led + self.settings.report_lifetime;
         let vouches = self.is_working() && self.leadership.last_led.is_some_and(is_recent);
-        // A peer that still reaches the leader must not leave it for a stand-in.
-        let is_shared = |word: &&Word| {
-            word.standing.has_history() && !(self.record.is_stand_in && word.defeat().is_some())
-        };
-        let words = self.record.servers.values().filter(is_shared);
+        let words = self
+            .record
+            .servers
+            .values()
+            .filter(|word| word.standing.has_history());
         let discovered = self.members.iter().filter(|member| {
-            vouches
-                && !self.record.is_stand_in
-                && member.server.origin == Origin::Discovered
-                && member.phase.is_up()
+            vouches && member.server.origin == Origin::Discovered && member.phase.is_up()
         });
         Testimony {
             leader: self.record.newest_claim().filter(|_| vouches),
             leader_since_unix_ms: self.record.since_unix_ms,
-            is_stand_in: self.record.is_stand_in,
-            has_majority: self.leadership.has_majority,
             standings: Some(
                 words
                     .map(|word| (word.claim.address, word.standing.clone()))
