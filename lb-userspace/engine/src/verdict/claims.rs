@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 
 use lb_config::Evidence;
 
-use super::case::{Facts, Origin};
+use super::case::Facts;
 use super::terms::Contradiction;
 use super::{Merit, Reason, SETTLE_TIME, Wait};
 use crate::event::Role;
@@ -113,16 +113,6 @@ impl Facts<'_> {
             && !self.is_writable_replica(index)
     }
 
-    /// Returns the named server that claims to lead, if there are others, and they all follow it. No
-    /// discovered server may get writes then, although the cluster is not healthy yet.
-    fn leader_of_all_named(&self, claimants: &[usize]) -> Option<usize> {
-        claimants.iter().copied().find(|&index| {
-            self.is_named(index)
-                && self.voters.len() > 1
-                && self.followers(index) + 1 == self.voters.len()
-        })
-    }
-
     /// Returns the leader if all named servers have long answered, one leads, and the others follow it.
     fn healthy_leader(&self, claimants: &[usize]) -> Option<usize> {
         let leader = claimants
@@ -163,7 +153,7 @@ impl Facts<'_> {
         let answers = |&other: &usize| {
             self.present(other).is_some()
                 && self.role(other) == Role::Leader
-                && self.is_eligible(other, claimants)
+                && self.is_eligible(other)
         };
         if voice.is_overdue && self.evidence.is_some() && claimants.iter().any(answers) {
             Some(Reason::Waits(Wait::Result))
@@ -179,12 +169,7 @@ impl Facts<'_> {
                 true => Reason::Waits(Wait::Check),
                 false => Reason::Minority,
             })
-        } else if let Some(named) = self
-            .leader_of_all_named(claimants)
-            .filter(|_| voice.origin == Origin::Found)
-        {
-            Some(Reason::Beside(named))
-        } else if !self.is_invited(index, claimants) {
+        } else if !self.is_invited(index) {
             Some(Reason::Uninvited)
         } else if self.lacks_majority(index) {
             Some(Reason::Waits(Wait::Majority))
@@ -193,10 +178,8 @@ impl Facts<'_> {
         }
     }
 
-    pub(super) fn is_eligible(&self, index: usize, claimants: &[usize]) -> bool {
-        self.defeat(index).is_none()
-            && self.is_invited(index, claimants)
-            && !self.lacks_majority(index)
+    pub(super) fn is_eligible(&self, index: usize) -> bool {
+        self.defeat(index).is_none() && self.is_invited(index) && !self.lacks_majority(index)
     }
 
     fn rank(&self, index: usize) -> Rank {

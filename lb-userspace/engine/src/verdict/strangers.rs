@@ -5,115 +5,46 @@ use lb_config::Evidence;
 use super::answer::Answer;
 use super::case::{Facts, Origin};
 use crate::event::Role;
-use crate::record::{are_related, cluster_name};
+use crate::record::are_related;
 
 impl Facts<'_> {
-    /// Returns false for a server that the file does not name, and for which nothing else speaks.
-    pub(super) fn is_invited(&self, index: usize, claimants: &[usize]) -> bool {
+    /// Returns true if the file, the cluster or the known servers speak for a server.
+    pub(super) fn is_invited(&self, index: usize) -> bool {
         let (voice, last) = (&self.servers[index], self.record.cluster.as_ref());
-        let is_member = self.is_member(index) || self.last_leader.is_none_or(|last| last == index);
+        let is_in_last_cluster =
+            self.last_leader.is_none_or(|last| last == index) || self.cluster(index) == last;
+        let mut others = self.answering().filter(|&other| other != index);
         match voice.origin {
-            // A plain balancer would not write to it either.
-            Origin::Named
-                if voice.is_removed
-                    && self.last_leader != Some(index)
-                    && self.followers(index) == 0 =>
-            {
-                !claimants
-                    .iter()
-                    .any(|&other| other != index && self.is_named(other))
+            Origin::Named if !voice.is_removed => true,
+            _ if self.is_backed(index) || self.voted == Some(index) || voice.heard_by.is_some() => {
+                true
             }
-            Origin::Named => true,
-            _ if self.voted == Some(index) || voice.heard_by.is_some() => true,
-            Origin::Listed if self.cluster(index) == last && (is_member || last.is_some()) => true,
-            Origin::Found if self.cluster(index) == last && is_member => {
-                self.is_successor(index, claimants)
+            Origin::Named => others.all(|other| self.servers[other].is_removed),
+            _ if !is_in_last_cluster => false,
+            Origin::Listed => last.is_some() || !self.is_newcomer(index),
+            Origin::Found => {
+                !self.is_newcomer(index) && !others.any(|other| self.objects(other, index))
             }
-            _ => self.is_vouched(index, claimants),
         }
     }
 
-    /// Returns false if a member that a search has found may have been promoted as a copy.
-    fn is_successor(&self, index: usize, claimants: &[usize]) -> bool {
-        let has_led = self.last_leader == Some(index);
-        let is_connected = |other| {
-            self.present(other).is_some_and(|Answer { report, .. }| {
-                report.role == Role::Replica && !report.is_disconnected
-            })
-        };
-        let followers = self.all().filter(|&other| {
-            self.follows(other, index)
-                && self.role(other) == Role::Replica
-                && (self.is_named(other) || is_connected(other))
-        });
-        let dissenters = self.all().filter(|&other| {
-            self.is_named(other)
-                && is_connected(other)
-                && self
-                    .present(other)
-                    .is_some_and(|answer| answer.report.leader.is_some())
-        });
-        let is_rival = |&other: &usize| {
-            self.is_named(other)
-                && self.role(other) == Role::Leader
-                && self.defeat(other).is_none()
-                && !(has_led && self.servers[other].is_backup)
-                && (!has_led
-                    || are_related(self.cluster(other), self.cluster(index))
-                    || 2 * self.size(other) >= self.voters.len())
-        };
-        let is_outvoted = !has_led && self.voted.is_some_and(|voted| self.is_member(voted));
-        followers.clone().any(|other| self.is_voter(other))
-            || !is_outvoted
-                && !claimants.iter().any(is_rival)
-                && dissenters.count() <= followers.filter(|_| has_led).count()
+    /// Returns true if a named server accepts writes itself, or follows another server than `found`,
+    /// which may then be a copy.
+    fn objects(&self, named: usize, found: usize) -> bool {
+        let may_lead = self.role(named) == Role::Leader && self.source(named).is_none();
+        self.is_named(named)
+            && self.defeat(named).is_none()
+            && (may_lead || self.dissents(named, found))
     }
 
-    /// Returns true if the known servers show that a newcomer, or a server with a new identity, leads their
-    /// cluster. One of them alone may be a reused host. A plain balancer would not find this server, so a
-    /// refusal is never worse.
-    fn is_vouched(&self, index: usize, claimants: &[usize]) -> bool {
-        let (cluster, last) = (self.cluster(index), self.record.cluster.as_ref());
-        let witnesses = self.all().filter(|&other| {
-            (self.is_named(other) || self.is_member(other))
-                && self.aliases[other].is_none()
-                && self.role(other) != Role::Unknown
-        });
-        let (with, apart): (Vec<_>, Vec<_>) = witnesses.partition(|&other| {
-            other == index
-                || self.may_follow(other, index)
-                || cluster != last && self.cluster(other) == cluster
-        });
-        let dissenters = apart.iter().filter(|&&other| {
-            let voice = &self.servers[other];
-            !voice.is_backup
-                && voice.is_listed
-                && (self.cluster(other) == last || self.last_leader.is_none())
-                && (self.role(other) == Role::Replica || cluster != last)
-        });
-        let is_listed = self.servers[index].origin == Origin::Listed;
-        let is_first = self.last_leader.is_none();
-        let named = with.iter().filter(|&&other| self.is_named(other)).count();
-        let has_listed_witness = is_listed
-            && with
-                .iter()
-                .any(|&other| other != index && self.servers[other].is_listed);
-        let is_one_enough = match (cluster, cluster_name(cluster)) {
-            _ if is_first || self.last_leader == Some(index) => true,
-            _ if self.all().filter(|&other| self.is_named(other)).count() == named => true,
-            (None, _) => {
-                self.is_inside(index) || has_listed_witness && self.insiders().next().is_none()
-            }
-            // A restore keeps the name, and a second site keeps the ID.
-            (_, name @ Some(_)) => name == cluster_name(last) || are_related(cluster, last),
-            (_, None) => last.is_none() || has_listed_witness && named > 0,
-        };
-        let may_be_copy = !is_listed
-            && named == 0
-            && !((is_first || self.is_member(index)) && self.is_successor(index, claimants));
-        with.len() + usize::from(is_first) > dissenters.count()
-            && (with.len() > 1 || is_one_enough)
-            && !may_be_copy
+    /// Returns true if `replica` is connected to another server than `leader`.
+    fn dissents(&self, replica: usize, leader: usize) -> bool {
+        self.present(replica).is_some_and(|Answer { report, .. }| {
+            report.role == Role::Replica
+                && report.leader.is_some()
+                && !report.is_disconnected
+                && !self.follows(replica, leader)
+        })
     }
 
     /// Returns the members that answer, and are known to be still in the pool's cluster.

@@ -47,7 +47,7 @@ impl Facts<'_> {
             let answer = self.present(other)?;
             let wins = answer.ascent.is_later_than(own.ascent)
                 && self.speaks_about(other, index)
-                && self.is_eligible(other, claimants);
+                && self.is_eligible(other);
             wins.then(|| Contradiction {
                 winner: self.claim(other),
                 witness: Witness::Server(other),
@@ -64,27 +64,21 @@ impl Facts<'_> {
 
     fn newer_leader(&self, index: usize, claimants: &[usize]) -> Option<Contradiction> {
         let (voice, term) = (&self.servers[index], self.term(index));
-        let has_writes = voice.has_writes_since.is_some();
         let is_newer = |&&other: &&usize| {
             let rival = &self.servers[other];
             let is_reported = rival
                 .answer
                 .is_some_and(|answer| answer.report.term.is_some());
             // Without an election, any server can start a higher term: in a drill, or on a copy.
-            let may_displace = self.evidence == Some(Evidence::Election)
-                || match (rival.is_backup && !voice.is_backup, rival.origin) {
-                    (true, _) => !has_writes && self.followers(other) > self.followers(index),
-                    (_, Origin::Found) => {
-                        !has_writes && self.followers(other) >= self.followers(index)
-                    }
-                    _ => true,
-                };
+            let is_spare = rival.is_backup && !voice.is_backup || rival.origin == Origin::Found;
+            let may_displace =
+                self.evidence == Some(Evidence::Election) || !is_spare || self.is_backed(other);
             self.term(other) > term
                 && (is_reported || term.is_some())
                 && (!rival.is_overdue || voice.is_overdue)
                 && self.speaks_about(other, index)
                 && may_displace
-                && self.is_eligible(other, claimants)
+                && self.is_eligible(other)
         };
         let newest = *claimants
             .iter()
