@@ -439,7 +439,6 @@ impl Pool {
             if let Some(answer) = &mut member.answer {
                 answer.confirmed = Role::Unknown;
             }
-            member.has_stayed &= member.answer.is_some();
         }
         self.report_state_change(now, index, actions);
     }

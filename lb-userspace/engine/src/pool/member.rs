@@ -59,9 +59,6 @@ pub struct Member {
     pub(crate) answer: Option<Answer>,
     /// True if its process has ended since its last claim.
     pub(crate) has_restarted: bool,
-    /// True if the same process has answered ever since it last led or followed. Its host has then got no
-    /// other use.
-    pub(crate) has_stayed: bool,
     pub(crate) company: Company,
     /// True if the pool's names have moved away from its cluster.
     pub(crate) is_left_behind: bool,
@@ -123,7 +120,6 @@ impl Member {
             watch: None,
             answer: None,
             has_restarted: false,
-            has_stayed: false,
             company: Company::default(),
             is_left_behind: false,
             verdict: Verdict::NONE,

@@ -47,6 +47,10 @@ impl Ascent {
         }
     }
 
+    pub(crate) const fn has_followed(self) -> bool {
+        self.followed.is_some()
+    }
+
     /// Returns true if this server still followed when the other one already claimed to lead.
     pub(crate) fn is_later_than(self, other: Self) -> bool {
         other.claimed.is_some() && self.followed > other.claimed

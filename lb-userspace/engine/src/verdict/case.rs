@@ -42,8 +42,6 @@ pub(crate) struct Voice<'a> {
     pub(crate) is_in_use: bool,
     pub(crate) is_unchecked: bool,
     pub(crate) has_passed: bool,
-    /// True if the same process has answered ever since it last led or followed.
-    pub(crate) has_stayed: bool,
     /// True if this host has not been able to check it for too long.
     pub(crate) is_overdue: bool,
     /// True if its open connections may still work, even if it is DOWN.
@@ -354,7 +352,12 @@ impl<'a> Facts<'a> {
                 // A follower of ZooKeeper only shows a new term after the next write.
                 own == term || own < term && self.evidence == Some(Evidence::Election)
             });
+        let has_id = self.servers[leader]
+            .word
+            .is_some_and(|word| word.node.is_some());
         let names_it = match &report.leader {
+            // Its leader may have an ID that no check reads, but a term has only one leader.
+            Some(_) if !has_id && report.term.is_some() && report.term == self.term(leader) => true,
             Some(node) => self.has_node(leader, node),
             None => !report.is_disconnected,
         };

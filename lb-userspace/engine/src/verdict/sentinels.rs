@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::case::{Case, Origin};
+use super::case::Case;
 use crate::event::SentinelLeader;
 
 /// A Sentinel repeats its message every two seconds.
@@ -37,8 +37,6 @@ pub(crate) struct Vote {
     pub(crate) epoch: u64,
     pub(crate) since: Instant,
     pub(super) last_heard: Instant,
-    /// True if it was published on a named server, which so belongs to that primary.
-    pub(super) is_from_named_server: bool,
 }
 
 impl Vote {
@@ -114,11 +112,6 @@ impl Sentinels {
             epoch: message.term,
             since: heard.since,
             last_heard: *heard.on.values().max()?,
-            is_from_named_server: heard
-                .on
-                .keys()
-                .filter_map(|&server| case.index_at(server))
-                .any(|index| case.servers[index].origin == Origin::Named),
         })
     }
 }

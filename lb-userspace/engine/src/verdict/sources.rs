@@ -26,16 +26,10 @@ impl Facts<'_> {
     }
 
     /// Returns true if a server replicates from one that the pool does not have.
-    pub(super) fn has_unknown_source(&self, index: usize) -> bool {
+    fn has_unknown_source(&self, index: usize) -> bool {
         let report = self.present(index).map(|answer| &answer.report);
-        let source = report
-            .filter(|report| report.role == Role::Replica)
-            .and_then(|report| report.leader.as_ref());
-        let is_source = |other: usize, node: &str| {
-            self.has_node(other, node)
-                && (self.claim(other).role == Role::Leader || !self.has_node(index, node))
-        };
-        source.is_some_and(|node| !self.all().any(|other| is_source(other, node)))
+        let source = report.and_then(|report| report.leader.as_ref());
+        source.is_some_and(|node| !self.all().any(|other| self.has_node(other, node)))
     }
 
     /// Returns true if a server accepts writes, but has not been promoted.

@@ -5,7 +5,6 @@ use lb_config::Evidence;
 use super::answer::Answer;
 use super::case::{Facts, Origin};
 use crate::event::Role;
-use crate::record::are_related;
 
 impl Facts<'_> {
     /// Returns true if the file, the cluster or the known servers speak for a server.
@@ -47,52 +46,18 @@ impl Facts<'_> {
         })
     }
 
-    /// Returns the members that answer, and are known to be still in the pool's cluster.
-    fn insiders(&self) -> impl Iterator<Item = usize> + Clone {
-        self.members().filter(|&index| {
-            self.servers[index].has_stayed && self.is_member(index) && self.present(index).is_some()
-        })
-    }
-
-    /// Returns true if a server is one of the [`Self::insiders`], or is followed by one.
-    fn is_inside(&self, index: usize) -> bool {
-        self.insiders()
-            .any(|other| other == index || self.may_follow(other, index))
-    }
-
-    /// Like [`Self::follows`], but also true if `replica` is in the term of an elected `leader`, and names
-    /// it by an ID that no check reads.
-    fn may_follow(&self, replica: usize, leader: usize) -> bool {
-        self.follows(replica, leader)
-            || self.elects_without_identity(leader)
-                && self.has_unknown_source(replica)
-                && self.term(replica) == self.term(leader)
-    }
-
-    /// Returns true for a server of a system with elections and without an identity. A reused host also
-    /// claims to be elected there, so only the members' word tells it from the leader.
-    fn elects_without_identity(&self, index: usize) -> bool {
-        self.evidence == Some(Evidence::Election) && self.cluster(index).is_none()
-    }
-
-    /// Returns true if the members name another leader, so they have not elected this server.
+    /// Returns true if a server appears as an elected leader, while more members name another one.
+    /// Without an identity, nothing else shows the incident "host reused as a leader".
     pub(super) fn lacks_majority(&self, index: usize) -> bool {
-        if !self.elects_without_identity(index) || self.is_inside(index) {
-            return false;
-        }
-        let dissents = |other: usize| {
-            self.present(other).is_some_and(|Answer { report, .. }| {
-                let leader = report.leader.as_ref();
-                report.role == Role::Replica
-                    && report.term != self.term(index)
-                    && leader.is_some_and(|node| !self.has_node(index, node))
-            })
-        };
-        let dissenters = self.members().filter(|&other| {
-            dissents(other) && (self.is_member(other) || self.last_leader != Some(index))
-        });
+        let has_risen = self.servers[index]
+            .answer
+            .is_some_and(|answer| answer.ascent.has_followed());
+        let dissenters = self.members().filter(|&other| self.dissents(other, index));
         let followers = self.members().filter(|&other| self.follows(other, index));
-        self.insiders().any(dissents) || dissenters.count() > followers.count()
+        (self.evidence, self.cluster(index)) == (Some(Evidence::Election), None)
+            && !has_risen
+            && self.last_leader != Some(index)
+            && dissenters.count() > followers.count()
     }
 
     /// Returns true if a server already made its claim while the last leader worked, and nothing
@@ -105,95 +70,28 @@ impl Facts<'_> {
             && !self.is_backed(index)
     }
 
-    /// Returns the discovered servers that have stayed in the cluster which the named ones have left.
+    /// Returns the discovered servers that the names have left behind, as after a switch in DNS: each
+    /// named server that answers is new, and has nothing to do with the former members.
     pub(super) fn left_behind(&self) -> Vec<usize> {
-        let has_moved = |index: usize| {
-            self.all()
-                .filter(|&other| self.is_named(other))
-                .any(|named| {
-                    self.present(named).is_some()
-                        && (self.follows(named, index)
-                            || self.follows(index, named)
-                            || self.cluster(index).is_some()
-                                && self.cluster(index) == self.cluster(named))
-                })
+        let named = Vec::from_iter(self.answering().filter(|&index| self.is_named(index)));
+        let are_linked = |a, b| match self.cluster(a) {
+            cluster @ Some(_) => cluster == self.cluster(b),
+            None => self.follows(a, b) || self.follows(b, a),
         };
-        let servers = if self.have_names_moved() {
-            self.all()
-        } else {
-            0..0
+        let is_linked = |index| named.iter().any(|&new| are_linked(new, index));
+        let is_new = |&index: &usize| {
+            let is_connected = self
+                .present(index)
+                .is_some_and(|it| !it.report.is_disconnected);
+            is_connected && self.is_newcomer(index) && !self.servers[index].is_backup
         };
-        servers
-            .filter(|&index| !self.is_named(index) && !has_moved(index))
+        let mut members = self.all().filter(|&index| self.is_member(index));
+        let has_moved = !self.is_starting
+            && !named.is_empty()
+            && named.iter().all(is_new)
+            && members.all(|old| !self.is_named(old) && !is_linked(old));
+        self.all()
+            .filter(|&index| has_moved && !self.is_named(index) && !is_linked(index))
             .collect()
-    }
-
-    /// Returns true if the named servers that answer have all left the cluster that the discovered servers
-    /// form, as after a switch in DNS. One former member with another use is no sign of that.
-    fn have_names_moved(&self) -> bool {
-        let old = self
-            .last_leader
-            .filter(|&last| self.is_member(last))
-            .or(self
-                .all()
-                .find(|&index| !self.is_named(index) && self.role(index) != Role::Unknown));
-        let is_vouched = self
-            .vote
-            .as_ref()
-            .is_some_and(|vote| vote.is_from_named_server)
-            && self.voted.is_some_and(|voted| !self.is_named(voted));
-        let follows_named = |old| {
-            self.all().any(|other| {
-                self.is_named(other)
-                    && self.role(other) == Role::Leader
-                    && (self.follows(old, other)
-                        || self.last_leader.is_none() && self.may_follow(old, other))
-            })
-        };
-        let Some(old) = old.filter(|&old| {
-            !self.is_named(old) && !self.is_starting && !is_vouched && !follows_named(old)
-        }) else {
-            return false;
-        };
-        let is_new = |index: usize| {
-            !self.servers[index].is_backup && !self.is_member(index) && self.defeat(index).is_none()
-        };
-        let has_leader = |index: usize| {
-            self.all()
-                .any(|other| self.role(other) == Role::Leader && !self.are_apart(other, index))
-        };
-        let is_elsewhere = |index: usize| {
-            let is_standby = self.cluster(index).is_some()
-                && are_related(self.cluster(index), self.cluster(old))
-                && !has_leader(index);
-            let has_other_leader = || {
-                let is_its_leader = |other: usize| {
-                    (self.is_named(other) || self.last_leader.is_some() && !self.is_member(other))
-                        && self.role(other) == Role::Leader
-                        && (other == index || self.follows(index, other))
-                };
-                self.evidence.is_some()
-                    && self.cluster(index).is_none()
-                    && (self.has_unknown_source(index) || self.all().any(is_its_leader))
-            };
-            !self.follows(index, old)
-                && (self.are_apart(index, old) && !is_standby
-                    || !self.is_member(index) && has_other_leader())
-        };
-        let mut named = self.all().filter(|&index| {
-            self.is_named(index)
-                && self.aliases[index].is_none()
-                && self.role(index) != Role::Unknown
-        });
-        let new = named
-            .clone()
-            .find(|&index| self.present(index).is_some() && is_new(index));
-        new.is_some_and(|new| {
-            named.all(|index| {
-                is_elsewhere(index)
-                    && (!self.is_member(index)
-                        || are_related(self.cluster(index), self.cluster(new)))
-            })
-        })
     }
 }

@@ -42,7 +42,6 @@ impl Pool {
                 && report.has_both_roles
                 && !report.is_disconnected;
         let is_repointed = has_sources && !has_restarted && self.is_repointed(index, report);
-        self.members[index].has_stayed &= !has_restarted;
         self.members[index].has_restarted = false;
         let word = self.word_mut(index);
         if has_sources {
@@ -132,8 +131,6 @@ impl Pool {
             let is_found = self.members[index].server.origin == Origin::Discovered;
             match note {
                 Note::Belongs => {
-                    let member = &mut self.members[index];
-                    member.has_stayed |= member.has_passed() && !member.is_overdue;
                     let word = self.word_mut(index);
                     word.is_member = true;
                     if ruling.leader != Some(index) {

@@ -289,7 +289,6 @@ impl Pool {
                 },
                 is_unchecked: member.is_unchecked(),
                 has_passed: member.has_passed(),
-                has_stayed: member.has_stayed && !member.has_restarted,
                 is_overdue: member.is_overdue
                     && member.last_watch_message < Some(member.last_checked),
                 may_serve: member.may_serve(

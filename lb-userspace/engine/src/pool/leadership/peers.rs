@@ -93,7 +93,6 @@ fn unknown_server<'a>(address: SocketAddr) -> Voice<'a> {
         is_in_use: false,
         is_unchecked: false,
         has_passed: false,
-        has_stayed: false,
         is_overdue: false,
         may_serve: false,
         answer: None,
