@@ -76,11 +76,6 @@ pub(crate) fn are_related(a: Option<&String>, b: Option<&String>) -> bool {
     a == b
 }
 
-/// Returns the name in an identity, if it has one.
-pub(crate) fn cluster_name(cluster: Option<&String>) -> Option<&str> {
-    Some(cluster?.rsplit_once('/')?.0)
-}
-
 /// A claim that has lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Defeat {

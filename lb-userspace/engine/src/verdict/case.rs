@@ -379,10 +379,6 @@ impl<'a> Facts<'a> {
             .filter(|answer| answer.report.may_follow && self.record.term.is_none())
     }
 
-    pub(super) fn is_followed(&self, leader: usize) -> bool {
-        self.all().any(|other| self.follows(other, leader))
-    }
-
     /// Returns the number of voters that follow a server.
     pub(super) fn followers(&self, leader: usize) -> usize {
         self.voters
