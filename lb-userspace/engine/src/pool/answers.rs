@@ -185,6 +185,13 @@ impl Pool {
             .as_ref()
             .map(|old| old.confirmed_after(&report, has_writes)));
         let ascent = old.as_ref().map(|old| old.ascent).unwrap_or_default();
+        // The first checks show one moment, in whichever order their answers arrive.
+        let is_first = member.is_unchecked() && !self.leadership.first_checks_done;
+        let arrival = if is_first {
+            self.leadership.created_at
+        } else {
+            now
+        };
         let since = old
             .filter(|old| old.repeats(&report, &identity))
             .map(|old| old.since);
@@ -198,7 +205,7 @@ impl Pool {
             confirmed: confirmed.unwrap_or_default(),
             age: Age::Latest,
             asked,
-            since: since.unwrap_or(now),
+            since: since.unwrap_or(arrival),
         });
     }
 

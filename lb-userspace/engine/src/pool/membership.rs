@@ -57,6 +57,7 @@ impl Pool {
                 .unresolved
                 .retain(|host| unresolved_hosts(pool).contains(host));
             if role_check_changed {
+                self.leadership.created_at = now;
                 self.reset_roles();
             }
         }

@@ -17,7 +17,7 @@ pub(crate) struct Answer {
     pub(crate) age: Age,
     /// The start of its check, or the arrival of its message.
     pub(crate) asked: Instant,
-    /// When the first answer with this content arrived.
+    /// When the first answer with this content arrived. For a first check, the start of the pool.
     pub(crate) since: Instant,
     pub(crate) ascent: Ascent,
 }

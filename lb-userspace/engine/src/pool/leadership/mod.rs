@@ -16,7 +16,7 @@ mod peers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lb_config::{Evidence, Host, ListedMembers, Sentinel};
 use peers::Hearsay;
@@ -37,6 +37,8 @@ pub(crate) struct Leadership {
     pub(super) selected: Option<usize>,
     /// The start of the last check that the last leader has passed as the leader.
     pub(super) last_led: Option<Instant>,
+    /// A moment before the first check.
+    pub(super) created_at: Instant,
     /// When an input of the decision last changed.
     pub(super) changed_at: Instant,
     /// When `selected` last changed, and the last server that has lost the writes.
@@ -68,6 +70,7 @@ impl Leadership {
         Self {
             selected: None,
             last_led: None,
+            created_at: now.checked_sub(Duration::from_nanos(1)).unwrap_or(now),
             changed_at: now,
             selected_at: now,
             previous_writer: None,
