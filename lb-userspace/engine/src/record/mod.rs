@@ -39,6 +39,9 @@ pub(crate) struct Record {
     pub(crate) term: Option<u64>,
     /// When it was selected. `None` until the record is saved.
     pub(crate) since_unix_ms: Option<u64>,
+    /// True if its present source does not make it a replica: it has led in a pair with that server,
+    /// or an operator has accepted it.
+    pub(crate) leads_with_source: bool,
     /// The name under which Sentinels have announced the leader.
     pub(crate) primary_name: Option<String>,
     /// Only for peers of release 0.3.0: how often the terms have started again.
@@ -175,8 +178,7 @@ pub(crate) struct Word {
     /// When it first made that claim. `None` until the record is saved.
     pub(crate) since_unix_ms: Option<u64>,
     pub(crate) standing: Standing,
-    /// Its node ID, and that of the server from which it replicates. A writable replica that changes to an
-    /// unknown source keeps the previous one here.
+    /// Its node ID, and that of the server from which it replicates.
     pub(crate) node: Option<String>,
     pub(crate) source: Option<String>,
     pub(crate) promotion: Promotion,

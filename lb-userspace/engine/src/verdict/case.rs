@@ -343,8 +343,12 @@ impl<'a> Facts<'a> {
         let Some(Answer { report, .. }) = self.present(replica) else {
             return false;
         };
-        let is_replica =
-            report.role == Role::Replica || report.has_both_roles && !report.is_disconnected;
+        // A server that accepts writes may be a primary with a source, so it only follows a known one.
+        let is_replica = report.role == Role::Replica
+            || report.has_both_roles
+                && !report.is_disconnected
+                && self.is_known(leader)
+                && !self.leads_with_source(replica);
         let has_its_term = report
             .term
             .zip(self.term(leader))
@@ -377,14 +381,6 @@ impl<'a> Facts<'a> {
     pub(super) fn bare_denial(&self, index: usize) -> Option<&Answer> {
         self.present(index)
             .filter(|answer| answer.report.may_follow && self.record.term.is_none())
-    }
-
-    /// Returns the number of voters that follow a server.
-    pub(super) fn followers(&self, leader: usize) -> usize {
-        self.voters
-            .iter()
-            .filter(|&&voter| self.follows(voter, leader))
-            .count()
     }
 
     /// Returns true if the file names a server, or it has been in the pool's cluster.

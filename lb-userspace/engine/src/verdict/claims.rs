@@ -184,9 +184,7 @@ impl Facts<'_> {
 
     fn rank(&self, index: usize) -> Rank {
         let voice = &self.servers[index];
-        let is_paired = self
-            .source(index)
-            .is_some_and(|source| self.source(source) == Some(index));
+        let is_paired = self.partner(index).is_some();
         Rank {
             is_voted: self.voted == Some(index),
             // Replicas may follow either server of a pair.

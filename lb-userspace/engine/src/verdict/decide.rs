@@ -34,6 +34,7 @@ pub(crate) fn decide(case: Case<'_>) -> Ruling {
         notes: facts.all().filter_map(note).collect(),
         verdicts,
         leader,
+        is_paired: leader.is_some_and(|leader| facts.is_in_working_pair(leader)),
         left_behind: facts.left_behind(),
         vote: facts.vote.clone(),
     }

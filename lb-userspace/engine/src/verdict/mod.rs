@@ -229,6 +229,8 @@ pub(crate) struct Ruling {
     pub(crate) verdicts: Vec<Verdict>,
     /// The leader. Without roles, a server of the selected cluster.
     pub(crate) leader: Option<usize>,
+    /// True if the leader and another server follow each other.
+    pub(crate) is_paired: bool,
     /// The discovered servers whose cluster the named ones have left.
     pub(crate) left_behind: Vec<usize>,
     pub(crate) vote: Option<Vote>,

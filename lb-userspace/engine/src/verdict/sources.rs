@@ -11,17 +11,16 @@ use crate::event::Role;
 use crate::record::Promotion;
 
 impl Facts<'_> {
-    /// Returns the server of the pool from which this one replicates, even if replication is stopped. A
-    /// source that the file does not name means nothing: a primary can replicate from outside.
+    /// Returns the known server from which this one replicates, even if replication is stopped. Another
+    /// source means little: a primary can replicate from outside.
     pub(super) fn source(&self, index: usize) -> Option<usize> {
         // With other evidence, no answer would correct a stored source.
         let word = self.servers[index]
             .word
             .filter(|_| self.evidence == Some(Evidence::Claim));
         let node = word?.source.as_ref()?;
-        let mut known = self.voters.iter().copied().chain(self.last_leader);
-        known
-            .find(|&other| other != index && self.has_node(other, node))
+        self.all()
+            .find(|&other| self.has_node(other, node) && self.is_known(other))
             .filter(|_| !self.has_node(index, node))
     }
 
@@ -32,36 +31,43 @@ impl Facts<'_> {
         source.is_some_and(|node| !self.all().any(|other| self.has_node(other, node)))
     }
 
-    /// Returns true if a server accepts writes, but has not been promoted.
-    pub(super) fn is_writable_replica(&self, index: usize) -> bool {
-        let has_led = self.last_leader == Some(index);
-        let Some(source) = self.source(index) else {
-            return !has_led && self.shares_source(index);
-        };
-        // Of two servers that follow each other, both claims count.
-        if self.source(source) == Some(index) {
-            return false;
-        }
-        if self.role(source) == Role::Leader {
-            return !has_led || self.defeat(source).is_none();
-        }
-        let is_promoted = self.servers[index]
-            .word
-            .is_some_and(|word| word.promotion == Promotion::Promoted);
-        !(has_led || is_promoted || self.followers(index) > 0)
+    /// Returns the other one of two servers that replicate from each other.
+    pub(super) fn partner(&self, index: usize) -> Option<usize> {
+        self.source(index)
+            .filter(|&source| self.source(source) == Some(index))
     }
 
-    /// Returns true if a server replicates from the same source as a replica, and has no follower. That
-    /// source is a leader that the pool lacks.
-    fn shares_source(&self, index: usize) -> bool {
-        let report = |index: usize| Some(&self.present(index)?.report);
-        report(index).is_some_and(|own| {
-            let mut others = self.voters.iter().filter_map(|&voter| report(voter));
-            own.has_both_roles
-                && own.leader.is_some()
-                && others.any(|other| other.role == Role::Replica && other.leader == own.leader)
-                && self.followers(index) == 0
+    /// Returns true if a server and its partner have been seen to follow each other at the same time.
+    /// In a switchover, their answers can only look so because one of them is older.
+    pub(super) fn is_in_working_pair(&self, index: usize) -> bool {
+        let since = self.present(index).map(|answer| answer.since);
+        self.partner(index).is_some_and(|partner| {
+            self.follows(partner, index) && self.present(partner).map(|answer| answer.asked) > since
         })
+    }
+
+    /// Returns true for the last leader while it has the source with which it may lead.
+    pub(super) fn leads_with_source(&self, index: usize) -> bool {
+        self.last_leader == Some(index) && self.record.leads_with_source
+    }
+
+    /// Returns true if a server accepts writes, but has not been promoted.
+    pub(super) fn is_writable_replica(&self, index: usize) -> bool {
+        let (voice, has_led) = (&self.servers[index], self.last_leader == Some(index));
+        let is_replicating = voice.answer.is_some_and(|Answer { report, .. }| {
+            report.has_both_roles && report.leader.is_some() && !report.is_disconnected
+        });
+        let is_promoted = voice
+            .word
+            .is_some_and(|word| word.promotion == Promotion::Promoted);
+        match self.source(index) {
+            None if self.evidence != Some(Evidence::Claim) || !is_replicating => false,
+            Some(_) if self.partner(index).is_some() || self.leads_with_source(index) => false,
+            Some(source) if self.role(source) == Role::Leader => {
+                !has_led || self.defeat(source).is_none()
+            }
+            _ => !(has_led || is_promoted || self.all().any(|other| self.follows(other, index))),
+        }
     }
 
     /// Returns how well a replica follows the leader.

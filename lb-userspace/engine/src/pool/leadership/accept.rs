@@ -86,7 +86,7 @@ impl Pool {
         let word = self.word_mut(index);
         word.standing.recover();
         (word.claim.term, word.is_member, word.promotion) = (term, true, Promotion::Promoted);
-        let winner = word.claim.clone();
+        let (winner, has_source) = (word.claim.clone(), word.source.is_some());
         for other in (0..self.members.len()).filter(|&other| other != index) {
             let is_rival = self.word(other).is_some_and(|word| match self.has_roles() {
                 true => {
@@ -104,7 +104,7 @@ impl Pool {
         let record = &mut self.record;
         (record.leader, record.cluster, record.term) = (Some(name.clone()), winner.cluster, term);
         // The operator's choice counts as older than the leader of each peer.
-        record.since_unix_ms = Some(0);
+        (record.since_unix_ms, record.leads_with_source) = (Some(0), has_source);
         record.restarts = record.restarts.saturating_add(1);
         self.leadership.last_led = None;
         let mut actions = Vec::new();
@@ -127,6 +127,7 @@ impl Pool {
             Some((leader, _)) if leader.server.name == *name => {
                 return Err(format!("{name} is already the leader"));
             }
+            Some(_) if self.partner_of_leader() == Some(index) => {}
             Some((leader, term)) if is_older(term) && verdict.reason != Reason::Foreign => {
                 let term = term.map_or(String::new(), |term| format!(" in term {term}"));
                 return Err(format!(
@@ -178,6 +179,21 @@ impl Pool {
                 .or(member.answer.as_ref().and_then(|answer| answer.report.term))
                 .or(verdict.term)),
         }
+    }
+
+    /// Returns the server that accepts writes, too, and replicates with the leader in both directions.
+    pub(super) fn partner_of_leader(&self) -> Option<usize> {
+        let leader = self
+            .word(self.leadership.selected?)
+            .filter(|it| it.source != it.node)?;
+        let reversed = (leader.source.as_ref()?, leader.node.as_ref()?);
+        let ids = |index| {
+            self.word(index)
+                .and_then(|it| it.node.as_ref().zip(it.source.as_ref()))
+        };
+        (0..self.members.len()).find(|&index| {
+            ids(index) == Some(reversed) && self.members[index].role() == Role::Leader
+        })
     }
 
     /// Returns true if a pool without roles uses another server of this server's cluster.

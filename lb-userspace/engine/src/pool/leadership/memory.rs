@@ -41,13 +41,17 @@ impl Pool {
             || (!member.phase.is_up() || member.is_unchecked())
                 && report.has_both_roles
                 && !report.is_disconnected;
-        let is_repointed = has_sources && !has_restarted && self.is_repointed(index, report);
+        // After a restart, MySQL only knows its source when it has reached it.
+        let knows_source = report.leader.is_some() || !report.is_disconnected;
+        let has_led = self.record.leader.as_ref() == Some(&member.server.name);
+        if has_led && knows_source && self.word_mut(index).source != report.leader {
+            self.record.leads_with_source = false;
+        }
         self.members[index].has_restarted = false;
         let word = self.word_mut(index);
         if has_sources {
             word.promotion = word.promotion.after(report.role, may_have_restarted);
-            // After a restart, MySQL only knows its source when it has reached it.
-            if (report.leader.is_some() || !report.is_disconnected) && !is_repointed {
+            if knows_source {
                 word.source.clone_from(&report.leader);
             }
         }
@@ -72,30 +76,9 @@ impl Pool {
             self.discovery.resume();
         }
         // If the last leader is promoted again, it has not had the writes all along.
-        if old.role == Role::Replica
-            && report.role == Role::Leader
-            && self.record.leader.as_ref() == Some(&self.members[index].server.name)
-        {
+        if old.role == Role::Replica && report.role == Role::Leader && has_led {
             self.record.since_unix_ms = None;
         }
-    }
-
-    /// Returns true if a writable replica has only changed its source, to a server that the pool lacks. A
-    /// promoted one has no source, or has taken over the last leader's channel from outside.
-    fn is_repointed(&self, index: usize, report: &RoleReport) -> bool {
-        let is_leader = |name| self.record.leader.as_ref() == Some(name);
-        let is_known = self.record.servers.iter().any(|(name, word)| {
-            word.node == report.leader || is_leader(name) && word.source == report.leader
-        });
-        let was_writable = self
-            .word(index)
-            .is_some_and(|word| word.claim.role == Role::Leader);
-        was_writable
-            && report.role == Role::Leader
-            && report.leader.is_some()
-            && report.leader != report.node_id
-            && !is_known
-            && !is_leader(&self.members[index].server.name)
     }
 
     /// Returns true if a report that may be late is newer than the stored claim of its server.
@@ -202,11 +185,13 @@ impl Pool {
         }
         if is_new_cluster || record.leader.as_ref() != Some(name) {
             self.discovery.resume();
+            record.leads_with_source = false;
             // Without roles, the cluster has the writes, whichever server stands for it.
             record
                 .since_unix_ms
                 .take_if(|_| is_new_cluster || self.settings.role.is_some());
         }
+        record.leads_with_source |= ruling.is_paired;
         let term = ruling.verdicts[index].term;
         let had_lost = before.servers.get(name).is_some_and(|word| {
             word.defeat()

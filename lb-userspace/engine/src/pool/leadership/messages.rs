@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use lb_config::{Evidence, Origin, Sentinel};
+use lb_config::{AdminState, Evidence, Origin, Sentinel};
 
 use crate::event::Role;
 use crate::pool::Pool;
@@ -99,6 +99,9 @@ impl Pool {
             ) if member.role() == Role::Leader => (
                 "accepts writes, but still has a replication source, so it is a replica".to_owned(),
                 match self.leader() {
+                    Some(_) if self.partner_of_leader() == Some(index) => {
+                        format!("to move the writes to it once it has caught up, run {accept}")
+                    }
                     Some(_) => "set read_only on it".to_owned(),
                     None => format!(
                         "to promote it, remove its source (RESET REPLICA ALL), or run {accept}"
@@ -343,6 +346,7 @@ impl Pool {
     pub(super) fn describe_problem(&self) -> Option<String> {
         self.evidence()?;
         let leader = self.leader().map(|(leader, _)| leader);
+        let is_drained = leader.is_some_and(|leader| leader.admin() != AdminState::Ready);
         let claims = self
             .members
             .iter()
@@ -374,6 +378,7 @@ impl Pool {
                     Reason::Waits(Wait::FirstChecks | Wait::Check) => false,
                     Reason::Conflict => !self.has_one_cluster(),
                     Reason::Waits(_) | Reason::Unreachable(_) => leader.is_none(),
+                    _ if is_drained => self.partner_of_leader() == Some(index),
                     _ => leader.is_none() && member.role() == Role::Leader,
                 };
                 is_problem.then(|| format!("{} {}", member.server.name, self.describe(index)))
