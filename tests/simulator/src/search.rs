@@ -41,6 +41,8 @@ pub struct Search {
     level: Level,
     /// The score, the failures, the title and the steps of each scenario, by its number.
     lines: BTreeMap<usize, String>,
+    /// The first scenario, whose story is told if it is the only one.
+    first: Option<Scenario>,
     pub(crate) score: Score,
     /// The score if the file names all servers, which the plain balancer needs.
     fair_score: Score,
@@ -122,6 +124,7 @@ impl Search {
             format!("{}\t{symptoms}\t{title}\t{steps}\n", run.score.lb),
         );
         run.failures.retain(|failure| failure.level <= self.level);
+        self.first.get_or_insert_with(|| scenario.clone());
         self.score += run.score;
         if !scenario.has(Feature::OneServer) {
             self.fair_score += run.score;
@@ -217,7 +220,9 @@ impl Search {
 
     /// Returns a shrunk story for each class of failure. `has_log` adds the agents' messages.
     pub fn stories(&self, has_log: bool) -> String {
-        let mut text = String::new();
+        let is_single = self.lines.len() == 1 && !self.has_failure();
+        let single = self.first.as_ref().filter(|_| is_single);
+        let mut text = single.map_or(String::new(), |it| tell(it, None, has_log));
         for (&class, (count, _, scenario)) in &self.failures {
             let title = format!(
                 "FAILURE: {:?} at level {}, in {count} of the seeds",
@@ -226,7 +231,7 @@ impl Search {
             let fails =
                 |scenario: &Scenario| class.find(scenario.system, &world::run(scenario)).is_some();
             let shrunk = shrink(scenario.clone(), fails);
-            let (seed, story) = (scenario.seed, tell(&shrunk, class, has_log));
+            let (seed, story) = (scenario.seed, tell(&shrunk, Some(class), has_log));
             let is_random = *scenario == Scenario::from_seed(seed);
             let option = if is_random {
                 format!(" (--seed {seed})")
@@ -281,19 +286,20 @@ pub(crate) fn shrink(mut scenario: Scenario, fails: impl Fn(&Scenario) -> bool) 
     }
 }
 
-fn tell(scenario: &Scenario, class: Class, has_log: bool) -> String {
+/// Returns the story of a scenario, up to its failure of this class.
+fn tell(scenario: &Scenario, class: Option<Class>, has_log: bool) -> String {
     let run = world::run(scenario);
-    let failure = class
-        .find(scenario.system, &run)
-        .expect("a scenario repeats exactly");
+    let failure = class.and_then(|class| class.find(scenario.system, &run));
+    let end = failure.map_or((run.length, "the end".to_owned()), |it| {
+        (it.at, it.text.clone())
+    });
     let mut lines: Vec<_> = run
         .story
         .iter()
         .chain(run.log.iter().filter(|_| has_log))
         .collect();
-    lines.retain(|(at, _)| *at < failure.at + lb_engine::TICK);
+    lines.retain(|(at, _)| *at < end.0 + lb_engine::TICK);
     lines.sort_by_key(|(at, _)| *at);
-    let end = (failure.at, failure.text.clone());
     let mut text = format!("  {scenario}\n");
     for (at, line) in lines.into_iter().chain([&end]) {
         let _ = writeln!(text, "{:>8.1} s  {line}", at.as_secs_f64());

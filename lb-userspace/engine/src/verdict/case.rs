@@ -92,6 +92,8 @@ pub(super) struct Facts<'a> {
     /// The servers whose answers count for a majority: the named ones. With a single named server,
     /// the members count, too.
     pub(super) voters: Vec<usize>,
+    /// The servers that claim to lead.
+    pub(super) claimants: Vec<usize>,
     pub(super) vote: Option<Vote>,
     /// The server that the vote names.
     pub(super) voted: Option<usize>,
@@ -216,13 +218,7 @@ impl Case<'_> {
         let named = Vec::from_iter(servers.clone().filter(is_named));
         match named[..] {
             // An operator has pointed the name at this server, so the known members say nothing.
-            [only]
-                if self.last_leader.is_some()
-                    && self.present(only).is_some()
-                    && !self.is_member(only) =>
-            {
-                named
-            }
+            [only] if self.present(only).is_some() && self.is_newcomer(only) => named,
             [_] => servers
                 .filter(|&index| {
                     self.servers[index].origin != Origin::Found || self.is_member(index)
@@ -265,14 +261,17 @@ impl<'a> Facts<'a> {
             .chain(vote.as_ref().map(|vote| vote.since))
             .chain(case.told_at)
             .max();
-        Self {
+        let mut facts = Self {
+            claimants: Vec::new(),
             case,
             aliases,
             voters,
             vote,
             voted,
             changed_at,
-        }
+        };
+        facts.claimants = facts.all().filter(|&index| facts.claims(index)).collect();
+        facts
     }
 
     /// Returns the answer of a server if it has given it for `time`, in which no claim has changed.
@@ -388,6 +387,11 @@ impl<'a> Facts<'a> {
         self.is_named(index) || self.is_member(index)
     }
 
+    /// Returns true if a server may take writes beside `leader`: without roles, its whole cluster may.
+    pub(super) fn is_with(&self, index: usize, leader: usize) -> bool {
+        index == leader || self.evidence.is_none() && self.cluster(index) == self.cluster(leader)
+    }
+
     /// Returns true if `other` is this `leader` or follows it.
     pub(super) fn supports(&self, other: usize, leader: usize) -> bool {
         self.is_with(other, leader) || self.follows(other, leader)
@@ -415,10 +419,7 @@ impl<'a> Facts<'a> {
 
     /// Returns the number of voters that answer in the cluster of a server.
     pub(super) fn size(&self, index: usize) -> usize {
-        let answers = |voter: usize| self.role(voter) != Role::Unknown;
-        self.voters
-            .iter()
-            .filter(|&&voter| answers(voter) && !self.are_apart(voter, index))
-            .count()
+        let voters = self.answering().filter(|&other| self.is_voter(other));
+        voters.filter(|&it| !self.are_apart(it, index)).count()
     }
 }

@@ -1,10 +1,4 @@
-//! Decides which claim to lead wins.
-//!
-//! 1. The leader of named servers that have long been a healthy cluster wins, whatever else is known.
-//! 2. A claim is refused if a present answer shows a newer leader, if it has lost before, or if nothing
-//!    shows that its server belongs to the cluster.
-//! 3. The remaining claims are ranked. If the best two are equal, there is no leader: it is better to
-//!    reject writes than to send them to two servers.
+//! Decides which claim to lead wins. The steps are those of `docs/guides/clusters.md`.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -12,8 +6,7 @@ use std::net::SocketAddr;
 use lb_config::Evidence;
 
 use super::case::Facts;
-use super::terms::Contradiction;
-use super::{Merit, Reason, SETTLE_TIME, Wait};
+use super::{Merit, Reason, SETTLE_TIME, Wait, Witness};
 use crate::event::Role;
 use crate::record::are_related;
 
@@ -40,85 +33,55 @@ impl Rank {
             (self.place != other.place, Merit::FirstInFile),
             (self.support != other.support, Merit::Support),
         ];
-        fields
-            .into_iter()
-            .find_map(|(differs, merit)| differs.then_some(merit))
+        Some(fields.into_iter().find(|&(differs, _)| differs)?.1)
     }
 }
 
 impl Facts<'_> {
-    /// Returns each server that claims to lead, with its reason. At most one has [`Reason::Leads`],
-    /// except in a pool without roles.
-    pub(super) fn judge_claims(&self) -> Vec<(usize, Reason)> {
-        let claimants = Vec::from_iter(self.all().filter(|&index| self.claims(index)));
-        if let Some(leader) = self.healthy_leader(&claimants) {
-            let reason = |index| match self.is_with(index, leader) {
-                true => Reason::Leads(Merit::HealthyCluster),
-                false => Reason::Beside(leader),
-            };
-            return claimants
-                .into_iter()
-                .map(|index| (index, reason(index)))
-                .collect();
+    /// Returns a reason for each server that claims to lead. At most one has [`Reason::Leads`], except
+    /// in a pool without roles.
+    pub(super) fn judge_claims(&self) -> Vec<Option<Reason>> {
+        let (mut reasons, mut open) = (vec![None; self.servers.len()], self.claimants.clone());
+        let mut best = self.healthy_leader().map(|it| (it, Merit::HealthyCluster));
+        if best.is_none() {
+            for &index in &open {
+                reasons[index] = self.refusal(index);
+            }
+            open.retain(|&index| reasons[index].is_none());
+            best = self.best(&open);
         }
-        let mut reasons = Vec::from_iter(
-            claimants
-                .iter()
-                .map(|&index| (index, self.refusal(index, &claimants))),
-        );
-        let open = reasons.iter().filter(|(_, refusal)| refusal.is_none());
-        let open = Vec::from_iter(open.map(|&(index, _)| index));
-        let ranks = Vec::from_iter(open.iter().map(|&index| (self.rank(index), Reverse(index))));
-        let best = ranks.iter().max().map(|&(rank, Reverse(best))| {
-            let others = ranks
-                .iter()
-                .filter(|(_, Reverse(other))| !self.is_with(*other, best));
-            // Two elected leaders of one cluster cannot both be right, and either may be the old one.
-            let is_twin = |&other: &usize| {
-                self.evidence == Some(Evidence::Election)
-                    && other != best
-                    && !self.are_apart(other, best)
-                    && self.servers[other].heard_by.is_none()
-            };
-            let merit = match others.map(|&(rank, _)| rank).max() {
-                _ if rank.is_voted => Some(Merit::Vote),
-                _ if open.iter().any(is_twin) => None,
-                Some(second) => rank.merit_over(second),
-                None => Some(Merit::OnlyClaim),
-            };
-            (best, merit)
-        });
-        let reasons = reasons.drain(..).map(|(index, refusal)| {
-            let reason = refusal.unwrap_or_else(|| match best {
-                Some((best, Some(merit))) if self.is_with(index, best) => Reason::Leads(merit),
-                Some((best, Some(_))) => Reason::Beside(best),
-                _ => Reason::Conflict,
+        for index in open {
+            reasons[index] = Some(match best {
+                Some((best, merit)) if self.is_with(index, best) => self.admit(index, merit),
+                Some((best, _)) => Reason::Beside(best),
+                None => Reason::Conflict,
             });
-            (index, reason)
-        });
-        reasons.collect()
+        }
+        // A new agent has not heard all servers yet, and may not know the term of its leader.
+        let adopted = self.writer.filter(|_| self.is_starting);
+        if let Some(writer) = adopted.filter(|&it| self.role(it) == Role::Leader) {
+            match reasons[writer] {
+                Some(Reason::Outvoted(_, Witness::Server(_))) if self.term(writer).is_none() => {}
+                Some(Reason::Beside(_) | Reason::Conflict | Reason::Uninvited) => {}
+                _ => return reasons,
+            }
+            reasons[writer] = Some(Reason::Leads(Merit::HasWrites));
+        }
+        reasons
     }
 
-    /// Returns true if a server may take writes beside `leader`: without roles, its whole cluster may.
-    pub(super) fn is_with(&self, index: usize, leader: usize) -> bool {
-        index == leader || self.evidence.is_none() && self.cluster(index) == self.cluster(leader)
-    }
-
+    /// Step 1: returns true if a server claims to lead.
     pub(super) fn claims(&self, index: usize) -> bool {
-        let is_reported = self
-            .present(index)
-            .is_some_and(|answer| answer.report.role == Role::Leader);
-        (self.role(index) == Role::Leader || is_reported)
+        let reported = self.present(index).map(|answer| answer.report.role);
+        (self.role(index) == Role::Leader || reported == Some(Role::Leader))
             && self.aliases[index].is_none()
             && !self.is_writable_replica(index)
     }
 
-    /// Returns the leader if all named servers have long answered, one leads, and the others follow it.
-    fn healthy_leader(&self, claimants: &[usize]) -> Option<usize> {
-        let leader = claimants
-            .iter()
-            .copied()
-            .find(|&index| self.is_voter(index) && self.role(index) == Role::Leader)?;
+    /// Step 2: returns the leader if all named servers have long answered, and the others follow it.
+    fn healthy_leader(&self) -> Option<usize> {
+        let leads = |&&index: &&usize| self.is_voter(index) && self.role(index) == Role::Leader;
+        let leader = *self.claimants.iter().find(leads)?;
         // News from other servers or peers can depose the leader, but cannot prolong its wait.
         let (previous, selected_at) = (self.previous_writer, self.selected_at);
         let contested = match self.writer {
@@ -127,41 +90,30 @@ impl Facts<'_> {
             }
             _ => (previous == Some(self.servers[leader].address)).then_some(selected_at),
         };
-        let changes = self
-            .voters
-            .iter()
-            .filter_map(|&voter| Some(self.present(voter)?.since));
-        let settled = changes.chain(contested).max().map(|at| at + SETTLE_TIME);
+        let answers = self.voters.iter().map(|&voter| self.present(voter));
+        let answers: Vec<_> = answers.collect::<Option<_>>()?;
+        let changed = answers.iter().map(|it| it.since).chain(contested).max()?;
+        let is_settled = answers.iter().all(|it| it.asked >= changed + SETTLE_TIME);
         let is_healthy = |&voter: &usize| {
-            let is_in_place = match self.evidence {
-                Some(_) => {
-                    voter == leader || self.follows(voter, leader) && !claimants.contains(&voter)
-                }
-                None => self.is_with(voter, leader) && self.has_all_voters(voter),
+            let is_in_place = match self.claims(voter) {
+                true => self.is_with(voter, leader) && self.has_all_voters(voter),
+                false => self.follows(voter, leader),
             };
-            (is_in_place && self.servers[voter].has_passed || self.bare_denial(voter).is_some())
-                && self
-                    .present(voter)
-                    .is_some_and(|answer| Some(answer.asked) >= settled)
+            is_in_place && self.servers[voter].has_passed || self.bare_denial(voter).is_some()
         };
-        self.voters.iter().all(is_healthy).then_some(leader)
+        (is_settled && self.voters.iter().all(is_healthy)).then_some(leader)
     }
 
-    /// Returns why a claim does not count. `claimants` are all servers that claim to lead.
-    fn refusal(&self, index: usize, claimants: &[usize]) -> Option<Reason> {
-        let voice = &self.servers[index];
-        let answers = |&other: &usize| {
-            self.present(other).is_some()
-                && self.role(other) == Role::Leader
-                && self.is_eligible(other)
+    /// Steps 3 to 6: returns why a claim does not count.
+    fn refusal(&self, index: usize) -> Option<Reason> {
+        let answers = |other: usize| {
+            self.present(other)
+                .is_some_and(|it| it.confirmed == Role::Leader)
         };
-        if voice.is_overdue && self.evidence.is_some() && claimants.iter().any(answers) {
+        if self.servers[index].is_overdue && self.contenders().any(answers) {
             Some(Reason::Waits(Wait::Result))
-        } else if let Some(Contradiction {
-            winner, witness, ..
-        }) = self.contradiction(index, claimants)
-        {
-            Some(Reason::Outvoted(winner, witness))
+        } else if let Some(newer) = self.contradiction(index) {
+            Some(Reason::Outvoted(newer.winner, newer.witness))
         } else if let Some(defeat) = self.defeat(index) {
             Some(Reason::Lost(defeat.clone()))
         } else if let Some(larger) = self.larger_part(index) {
@@ -169,67 +121,95 @@ impl Facts<'_> {
                 true => Reason::Waits(Wait::Check),
                 false => Reason::Minority,
             })
-        } else if !self.is_invited(index) {
-            Some(Reason::Uninvited)
         } else if self.lacks_majority(index) {
             Some(Reason::Waits(Wait::Majority))
+        } else if !self.is_invited(index) {
+            Some(Reason::Uninvited)
         } else {
             (self.role(index) != Role::Leader).then_some(Reason::Waits(Wait::Check))
         }
     }
 
-    pub(super) fn is_eligible(&self, index: usize) -> bool {
-        self.defeat(index).is_none() && self.is_invited(index) && !self.lacks_majority(index)
+    /// Returns the servers whose claims can depose another server.
+    pub(super) fn contenders(&self) -> impl Iterator<Item = usize> {
+        self.claimants.iter().copied().filter(|&index| {
+            self.defeat(index).is_none() && self.is_invited(index) && !self.lacks_majority(index)
+        })
+    }
+
+    /// Step 7: returns the best of the `open` claims. If another one is just as good, it is better to
+    /// reject writes than to send them to two servers.
+    fn best(&self, open: &[usize]) -> Option<(usize, Merit)> {
+        // Without roles, all servers of a cluster claim, and mostly no other server does.
+        let first = *open.first()?;
+        if open.iter().all(|&other| self.is_with(other, first)) {
+            let is_voted = self.voted == Some(first);
+            return Some((
+                first,
+                if is_voted {
+                    Merit::Vote
+                } else {
+                    Merit::OnlyClaim
+                },
+            ));
+        }
+        let best = *open.iter().rev().max_by_key(|&&index| self.rank(index))?;
+        let mut others = open.iter().filter(|&&other| !self.is_with(other, best));
+        let second = others.clone().map(|&other| self.rank(other)).max()?;
+        // Two elected leaders of one cluster cannot both be right, and either may be the old one.
+        let is_twin =
+            |&other: &usize| !self.are_apart(other, best) && self.servers[other].heard_by.is_none();
+        match self.rank(best).merit_over(second)? {
+            Merit::Vote => Some((best, Merit::Vote)),
+            _ if self.evidence == Some(Evidence::Election) && others.any(is_twin) => None,
+            merit => Some((best, merit)),
+        }
     }
 
     fn rank(&self, index: usize) -> Rank {
-        let voice = &self.servers[index];
-        let is_paired = self.partner(index).is_some();
+        let (voice, is_paired) = (&self.servers[index], self.partner(index).is_some());
+        let is_last_cluster = self.cluster(index) == self.record.cluster.as_ref();
         Rank {
             is_voted: self.voted == Some(index),
             // Replicas may follow either server of a pair.
             is_backed: self.is_backed(index) && !self.is_newcomer(index) && !is_paired,
-            has_writes: voice
-                .has_writes_since
-                .map(|since| Reverse((since, voice.address))),
+            has_writes: (voice.has_writes_since).map(|at| Reverse((at, voice.address))),
             is_regular: !voice.is_backup,
             place: is_paired.then_some(Reverse(index)),
-            support: (
-                self.support(index),
-                self.cluster(index) == self.record.cluster.as_ref(),
-            ),
+            support: (self.support(index), is_last_cluster),
         }
     }
 
-    /// Returns what the best claim still has to wait for before it gets the writes.
-    pub(super) fn wait_of(&self, index: usize) -> Option<Wait> {
+    /// Step 8: returns the reason of the best claim, which may still have to wait.
+    fn admit(&self, index: usize, merit: Merit) -> Reason {
         let voice = &self.servers[index];
-        let answer = voice.answer.filter(|_| self.writer != Some(index))?;
-        let is_newer = self.term(index) > self.record.term;
-        match &self.vote {
-            _ if self.is_starting => Some(Wait::FirstChecks),
-            Some(vote) if self.voted == Some(index) && answer.asked < vote.since => {
-                Some(Wait::Check)
-            }
-            Some(vote) if vote.awaits_server(self, self.voted) => Some(Wait::FirstChecks),
+        let asked = voice.answer.map(|answer| answer.asked);
+        Reason::Waits(match (&self.vote, voice.heard_by) {
+            (_, Some(peer)) => return Reason::Unreachable(peer),
+            _ if self.writer == Some(index) || asked.is_none() => return Reason::Leads(merit),
+            _ if self.is_starting => Wait::FirstChecks,
+            (Some(vote), _) if self.voted == Some(index) && asked < Some(vote.since) => Wait::Check,
+            (Some(vote), _) if vote.awaits_server(self, self.voted) => Wait::FirstChecks,
             // With a newer term, the old leader has already been replaced.
-            _ if !voice.is_up && !is_newer => Some(Wait::Rise),
-            _ => self.awaits_last_leader(index).then_some(Wait::LastLeader),
-        }
+            _ if !voice.is_up && self.term(index) <= self.record.term => Wait::Rise,
+            _ if merit != Merit::HealthyCluster && self.awaits_last(index) => Wait::LastLeader,
+            _ => return Reason::Leads(merit),
+        })
     }
 
     /// Returns true for a lone rival while the last leader may only be restarting, and for a server of
     /// another cluster while the last cluster may be electing a successor.
-    fn awaits_last_leader(&self, index: usize) -> bool {
-        let Some((last, led)) = self.last_leader.zip(self.last_led) else {
+    fn awaits_last(&self, index: usize) -> bool {
+        let is_gone = |&last: &usize| !self.is_with(index, last) && self.role(last) != Role::Leader;
+        let Some((last, led)) = self.last_leader.filter(is_gone).zip(self.last_led) else {
             return false;
         };
-        let cluster = self.record.cluster.as_ref();
+        let (cluster, is_recent) = (self.record.cluster.as_ref(), self.now < led + SETTLE_TIME);
         let is_stranger = !are_related(self.cluster(index), cluster)
             && self.answering().any(|other| self.cluster(other) == cluster);
-        self.now < led + SETTLE_TIME
-            && !self.is_with(index, last)
-            && self.role(last) != Role::Leader
-            && (self.is_lone_rival(index) || is_stranger)
+        match self.is_lone_rival(index) {
+            true => is_recent || self.size(last) > self.size(index),
+            false => is_recent && is_stranger,
+        }
     }
 }

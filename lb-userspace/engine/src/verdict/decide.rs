@@ -1,19 +1,14 @@
 //! Turns the winning claim into a verdict for each server, and says what to remember.
 
 use super::case::{Case, Facts, Origin};
-use super::{Link, Merit, Note, Reason, Ruling, SETTLE_TIME, Usability, Verdict, Wait, Witness};
+use super::{Link, Note, Reason, Ruling, SETTLE_TIME, Usability, Verdict, Wait};
 use crate::event::Role;
 use crate::record::{Defeat, are_related};
 
 /// Returns the verdicts for a case.
 pub(crate) fn decide(case: Case<'_>) -> Ruling {
     let facts = Facts::new(case);
-    let claims = facts.judge_claims();
-    let claimants = Vec::from_iter(claims.iter().map(|&(index, _)| index));
-    let mut reasons = vec![None; facts.servers.len()];
-    for (index, reason) in claims {
-        reasons[index] = Some(facts.final_reason(index, reason));
-    }
+    let reasons = facts.judge_claims();
     let leads = |&index: &usize| matches!(reasons[index], Some(Reason::Leads(_)));
     let leader = facts.last_leader.into_iter().chain(facts.all()).find(leads);
     let is_used = |index: usize| leads(&index) && facts.servers[index].is_in_use;
@@ -25,7 +20,6 @@ pub(crate) fn decide(case: Case<'_>) -> Ruling {
         is_list_current: facts.is_list_current(),
         facts: &facts,
         leader,
-        claimants,
         reasons,
     };
     let verdicts = Vec::from_iter(facts.all().map(|index| decision.verdict(index)));
@@ -41,33 +35,6 @@ pub(crate) fn decide(case: Case<'_>) -> Ruling {
 }
 
 impl Facts<'_> {
-    /// Returns the reason of a claim after the waits.
-    fn final_reason(&self, index: usize, reason: Reason) -> Reason {
-        let (voice, keeps_writes) = (
-            &self.servers[index],
-            self.is_starting && self.writer == Some(index) && self.role(index) == Role::Leader,
-        );
-        match (reason, voice.heard_by) {
-            (Reason::Leads(_), Some(peer)) => Reason::Unreachable(peer),
-            (reason @ Reason::Leads(Merit::HealthyCluster), None)
-                if self.wait_of(index) == Some(Wait::LastLeader) =>
-            {
-                reason
-            }
-            (reason @ Reason::Leads(_), None) => self.wait_of(index).map_or(reason, Reason::Waits),
-            // A new agent may not know the term of its leader, and has not heard all servers yet.
-            (Reason::Outvoted(_, Witness::Server(_)), _)
-                if keeps_writes && self.term(index).is_none() =>
-            {
-                Reason::Leads(Merit::HasWrites)
-            }
-            (Reason::Beside(_) | Reason::Conflict | Reason::Uninvited, _) if keeps_writes => {
-                Reason::Leads(Merit::HasWrites)
-            }
-            (reason, _) => reason,
-        }
-    }
-
     /// Returns the identity of the cluster that gets the clients, or `None` if any may. Without a leader,
     /// that is the last cluster, unless only other clusters answer.
     fn select_cluster(&self, leader: Option<usize>, reasons: &[Option<Reason>]) -> Option<&String> {
@@ -101,7 +68,6 @@ impl Facts<'_> {
 /// A case whose claims have been judged.
 struct Decision<'a> {
     facts: &'a Facts<'a>,
-    claimants: Vec<usize>,
     /// For each server that claims to lead.
     reasons: Vec<Option<Reason>>,
     leader: Option<usize>,
@@ -115,60 +81,40 @@ struct Decision<'a> {
 impl Decision<'_> {
     fn verdict(&self, index: usize) -> Verdict {
         let (facts, voice, claim) = (self.facts, &self.facts.servers[index], &self.reasons[index]);
-        let is_foreign = facts
-            .cluster(index)
-            .zip(self.cluster)
-            .is_some_and(|(own, selected)| own != selected)
-            && (voice.answer.is_some() || self.leader.is_some())
-            && !self
+        let (own, has_roles) = (facts.cluster(index), facts.evidence.is_some());
+        let is_replica = match claim {
+            Some(_) => self
                 .leader
-                .is_some_and(|leader| facts.follows(index, leader));
-        let is_standby = is_foreign
-            && facts.evidence.is_some()
-            && are_related(facts.cluster(index), self.cluster);
+                .is_some_and(|it| facts.source(index) == Some(it)),
+            None => facts.role(index) != Role::Unknown,
+        };
+        let follows = self.leader.is_some_and(|it| facts.follows(index, it));
+        let is_standby = claim.is_none() && are_related(own, self.cluster);
+        let is_foreign =
+            own.zip(self.cluster).is_some_and(|(a, b)| a != b) && !follows && !is_standby;
         let is_removed = voice.is_removed && self.is_list_current && self.leader != Some(index);
-        let is_replica = facts.role(index) == Role::Replica
-            || facts.role(index) == Role::Leader
-                && (claim.is_none() || self.leader.is_some() && facts.source(index) == self.leader);
+        // Only further checks can show which cluster, or which part of it, is the right one.
+        let is_early = match claim {
+            Some(Reason::Leads(_)) if self.awaits_part => true,
+            _ if !facts.is_starting => false,
+            _ => is_foreign && self.leader.is_none() || !has_roles && !voice.is_in_use,
+        };
+        // Without a leader, the operator needs to know why a claim does not count.
+        let shown = claim.clone().filter(|_| self.leader.is_none());
         let (reason, usability) = match (claim.clone(), facts.aliases[index]) {
             _ if voice.is_left_behind => (Reason::Foreign, Usability::Down),
-            // Only the first checks of the others can show which cluster is the right one.
-            _ if facts.is_starting
-                && (is_foreign && self.leader.is_none()
-                    || facts.evidence.is_none() && !voice.is_in_use) =>
-            {
-                (Reason::Waits(Wait::FirstChecks), Usability::Unchecked)
-            }
-            (Some(Reason::Leads(_)), _) if self.awaits_part => {
-                (Reason::Waits(Wait::FirstChecks), Usability::Unchecked)
-            }
-            (Some(reason @ Reason::Waits(Wait::Check)), _) if self.awaits_part => {
-                (reason, Usability::Unchecked)
+            _ if is_early => (Reason::Waits(Wait::FirstChecks), Usability::Unchecked),
+            (Some(it @ Reason::Waits(Wait::Check)), _) if self.awaits_part => {
+                (it, Usability::Unchecked)
             }
             (_, Some(first)) => (Reason::Alias(first), Usability::NoWeight),
-            // Without a leader, the operator needs to know why this claim does not count.
-            (Some(reason @ (Reason::Lost(_) | Reason::Conflict | Reason::Waits(_))), _)
-                if is_foreign && self.leader.is_none() =>
-            {
-                (reason, Usability::Down)
-            }
-            (None, _) if is_standby && !is_replica => (Reason::NoClaim, Usability::Up),
-            (None, _) if is_standby => {
-                let link = self
-                    .leader
-                    .map_or(Link::OtherSite, |_| facts.link(index, self.leader));
-                (Reason::Follows(link), Usability::Up)
-            }
-            _ if is_foreign => (Reason::Foreign, Usability::Down),
-            (Some(reason), _) if is_removed && self.leader.is_none() => {
-                (reason, Usability::Draining)
-            }
-            _ if is_removed => (Reason::Unlisted, Usability::Draining),
-            _ if is_replica => (
+            _ if is_foreign => (shown.unwrap_or(Reason::Foreign), Usability::Down),
+            _ if is_removed => (shown.unwrap_or(Reason::Unlisted), Usability::Draining),
+            _ if is_replica || facts.role(index) == Role::Replica => (
                 Reason::Follows(facts.link(index, self.leader)),
                 Usability::Up,
             ),
-            (Some(reason), _) if facts.evidence.is_none() => without_roles(reason),
+            (Some(reason), _) if !has_roles => without_roles(reason),
             (reason, _) => (reason.unwrap_or(Reason::NoClaim), Usability::Up),
         };
         let term = match (&reason, &facts.vote) {
@@ -193,23 +139,28 @@ impl Decision<'_> {
     }
 
     fn is_in_doubt(&self, index: usize, reason: &Reason) -> bool {
-        let (facts, voice) = (self.facts, &self.facts.servers[index]);
+        let facts = self.facts;
         let has_successor = |other: usize| other != index && is_about_to_lead(&self.reasons[other]);
-        facts.last_leader == Some(index)
+        let is_open = matches!(
+            reason,
+            Reason::NoClaim | Reason::Waits(_) | Reason::Unreachable(_) | Reason::Uninvited
+        );
+        is_open
+            && self.has_led(index)
             && self.leader.is_none()
-            && facts.evidence.is_some()
-            && voice.may_serve
-            && facts.claim(index).role == Role::Leader
-            && matches!(
-                reason,
-                Reason::NoClaim | Reason::Waits(_) | Reason::Unreachable(_) | Reason::Uninvited
-            )
+            && facts.servers[index].may_serve
             && facts.defeat(index).is_none()
-            && facts.contradiction(index, &self.claimants).is_none()
+            && facts.contradiction(index).is_none()
             && !facts.all().any(has_successor)
     }
 
-    /// Returns what to remember about a server.
+    /// Returns true for the last leader if it has not given up its claim. Without roles, it only stands
+    /// for its cluster, and never has a claim.
+    fn has_led(&self, index: usize) -> bool {
+        self.facts.last_leader == Some(index) && self.facts.claim(index).role == Role::Leader
+    }
+
+    /// Step 9: returns what to remember about a server.
     fn note(&self, index: usize, verdict: &Verdict) -> Option<Note> {
         let (facts, voice) = (self.facts, &self.facts.servers[index]);
         let since = voice.answer.map(|answer| answer.since);
@@ -220,30 +171,20 @@ impl Decision<'_> {
                 true,
             )))
         };
-        if matches!(verdict.reason, Reason::Leads(_)) || self.leader == Some(index) {
-            return Some(Note::Belongs);
-        }
-        if let Some(larger) = facts
-            .lasting_larger_part(index)
-            .filter(|_| verdict.reason == Reason::Minority)
-        {
-            return replaced_by(facts.claim(larger));
-        }
-        // The last leader also loses while it is silent. Without roles, it only stands for its cluster.
-        let has_led = facts.last_leader == Some(index)
-            && (facts.evidence.is_some() || self.cluster != facts.cluster(index))
-            && facts.claim(index).role == Role::Leader
-            && facts.cluster(index) == facts.record.cluster.as_ref()
-            && !matches!(verdict.reason, Reason::Follows(_) | Reason::Alias(_));
+        let has_led = match verdict.reason {
+            _ if self.leader == Some(index) => return Some(Note::Belongs),
+            Reason::Minority => return replaced_by(facts.claim(facts.lasting_larger_part(index)?)),
+            _ if facts.is_starting => return None,
+            Reason::Follows(_) | Reason::Alias(_) => false,
+            // The last leader also loses while it is silent.
+            _ => self.has_led(index) && facts.cluster(index) == facts.record.cluster.as_ref(),
+        };
         if (has_led || matches!(verdict.reason, Reason::Outvoted(..)))
-            && !facts.is_starting
-            && let Some(newer) = facts
-                .contradiction(index, &self.claimants)
-                .filter(|newer| newer.as_of > since)
+            && let Some(newer) = facts.contradiction(index).filter(|it| it.as_of > since)
         {
             return replaced_by(newer.winner);
         }
-        let leader = self.leader.filter(|_| !facts.is_starting)?;
+        let leader = self.leader?;
         if has_led {
             // Only a term can show that a lone rival has the newer data.
             let is_proven = !facts.is_lone_rival(leader) || facts.term(leader) > facts.term(index);

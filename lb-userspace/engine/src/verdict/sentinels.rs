@@ -99,9 +99,7 @@ impl Sentinels {
         let (.., name) = names.max()??;
         let messages = self.messages.iter().filter_map(|(message, heard)| {
             let servers = count(&|other| other == message);
-            let is_about_pool = voters.contains(&message.address)
-                || last_leader == Some(message.address)
-                || 2 * servers > answering;
+            let is_about_pool = case.index_at(message.address).is_some() || 2 * servers > answering;
             let order = (message.term, last_leader == Some(message.address), servers);
             (message.name == *name && is_about_pool).then_some((order, message, heard))
         });

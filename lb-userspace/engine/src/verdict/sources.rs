@@ -54,9 +54,10 @@ impl Facts<'_> {
     /// Returns true if a server accepts writes, but has not been promoted.
     pub(super) fn is_writable_replica(&self, index: usize) -> bool {
         let (voice, has_led) = (&self.servers[index], self.last_leader == Some(index));
-        let is_replicating = voice.answer.is_some_and(|Answer { report, .. }| {
-            report.has_both_roles && report.leader.is_some() && !report.is_disconnected
-        });
+        let report = voice.answer.map(|answer| &answer.report);
+        let is_replicating = report
+            .filter(|it| it.has_both_roles && it.leader.is_some())
+            .is_some_and(|it| !it.is_disconnected || !self.has_unknown_source(index));
         let is_promoted = voice
             .word
             .is_some_and(|word| word.promotion == Promotion::Promoted);
@@ -86,10 +87,15 @@ impl Facts<'_> {
             .term
             .zip(term)
             .map_or(Ordering::Equal, |(own, term)| own.cmp(&term));
+        let cluster = leader.map_or(self.record.cluster.as_ref(), |it| self.cluster(it));
+        // An asynchronous replica of a MySQL group has no identity.
+        let clusters = self.cluster(index).zip(cluster);
+        let is_elsewhere = clusters.is_some_and(|(own, selected)| own != selected);
         let Some(leader) = leader else {
             return match () {
                 () if is_found && self.is_newcomer(index) => Link::OtherHistory,
                 () if is_stopped || has_lock && term.is_ne() => Link::Disconnected,
+                () if is_elsewhere => Link::OtherSite,
                 () => Link::Current,
             };
         };
@@ -105,22 +111,16 @@ impl Facts<'_> {
             .leader
             .as_ref()
             .filter(|node| !self.has_node(leader, node));
-        let follows_rival = |other: usize| self.claims(other) && self.follows(index, other);
+        let follows_a_claim = self.claimants.iter().any(|&it| self.follows(index, it));
         // A replica of Redis has the ID of its history as its own ID.
         let has_own_history = other_source.is_some_and(|node| self.has_node(index, node))
             || term.is_gt() && (has_lock || is_found);
         // Without a lock, the term that a replica reports can be a checkpoint behind.
         let is_behind = term.is_ne() && (has_lock || report.lag > Some(0));
-        // An asynchronous replica of a MySQL group has no identity.
-        let is_elsewhere = self
-            .cluster(index)
-            .is_some_and(|own| Some(own) != self.cluster(leader));
         match () {
             () if is_stopped => Link::Stopped,
             () if has_own_history || is_elsewhere && is_behind => Link::OtherHistory,
-            () if !self.follows(index, leader) && self.all().any(follows_rival) => {
-                Link::OtherHistory
-            }
+            () if follows_a_claim && !self.follows(index, leader) => Link::OtherHistory,
             () if is_found && self.has_unknown_source(index) => Link::OtherHistory,
             () if is_elsewhere => Link::OtherSite,
             () if report.is_disconnected || is_behind => Link::Disconnected,

@@ -20,34 +20,32 @@ pub(super) struct Contradiction {
 
 impl Facts<'_> {
     /// Returns the present answer that shows a newer leader than this server.
-    pub(super) fn contradiction(&self, index: usize, claimants: &[usize]) -> Option<Contradiction> {
+    pub(super) fn contradiction(&self, index: usize) -> Option<Contradiction> {
         self.evidence?;
-        if self.sentinels.is_some()
-            && self.servers[index]
-                .answer
-                .is_none_or(|answer| answer.report.term.is_none() || answer.age == Age::Assumed)
-        {
-            return self.newer_vote(index).or_else(|| {
-                self.newer_leader(index, claimants)
-                    .filter(|newer| matches!(newer.witness, Witness::Peer(_)))
-            });
+        let own = self.servers[index]
+            .answer
+            .filter(|it| it.age != Age::Assumed);
+        let leader = self.newer_leader(index);
+        match (self.sentinels, own.and_then(|answer| answer.report.term)) {
+            (Some(_), None) => {
+                let of_peer = leader.filter(|newer| matches!(newer.witness, Witness::Peer(_)));
+                self.newer_vote(index).or(of_peer)
+            }
+            _ => leader
+                .or(self.newer_followers(index))
+                .or(self.later_election(index)),
         }
-        self.newer_leader(index, claimants)
-            .or_else(|| self.newer_followers(index))
-            .or_else(|| self.later_election(index, claimants))
     }
 
     /// A Raft node that has gone from following to leading can only have been elected. Without terms,
     /// that deposes each older claim.
-    fn later_election(&self, index: usize, claimants: &[usize]) -> Option<Contradiction> {
+    fn later_election(&self, index: usize) -> Option<Contradiction> {
         let own = self.servers[index]
             .answer
             .filter(|_| self.is_raft && self.term(index).is_none())?;
-        claimants.iter().find_map(|&other| {
+        self.contenders().find_map(|other| {
             let answer = self.present(other)?;
-            let wins = answer.ascent.is_later_than(own.ascent)
-                && self.speaks_about(other, index)
-                && self.is_eligible(other);
+            let wins = answer.ascent.is_later_than(own.ascent) && self.speaks_about(other, index);
             wins.then(|| Contradiction {
                 winner: self.claim(other),
                 witness: Witness::Server(other),
@@ -62,9 +60,9 @@ impl Facts<'_> {
             && (self.servers[other].is_listed || !self.servers[index].is_listed)
     }
 
-    fn newer_leader(&self, index: usize, claimants: &[usize]) -> Option<Contradiction> {
+    fn newer_leader(&self, index: usize) -> Option<Contradiction> {
         let (voice, term) = (&self.servers[index], self.term(index));
-        let is_newer = |&&other: &&usize| {
+        let is_newer = |&other: &usize| {
             let rival = &self.servers[other];
             let is_reported = rival
                 .answer
@@ -78,12 +76,9 @@ impl Facts<'_> {
                 && (!rival.is_overdue || voice.is_overdue)
                 && self.speaks_about(other, index)
                 && may_displace
-                && self.is_eligible(other)
         };
-        let newest = *claimants
-            .iter()
-            .filter(is_newer)
-            .max_by_key(|&&other| self.term(other))?;
+        let newer = self.contenders().filter(is_newer);
+        let newest = newer.max_by_key(|&other| self.term(other))?;
         let (witness, as_of) = match self.servers[newest].heard_by {
             Some(peer) => (Witness::Peer(peer), self.now.checked_sub(SETTLE_TIME)),
             None => (
@@ -116,14 +111,10 @@ impl Facts<'_> {
 
         let has_majority = 2 * newer.clone().count() > self.members().count();
         let witnesses = newer.filter(|(_, answer)| match &answer.report.leader {
-            // Without an identity, a leader that is unknown or has lost in this term may be a stranger.
-            Some(node) if self.cluster(index).is_none() => self.all().any(|other| {
-                let has_lost = || {
-                    self.defeat(other)
-                        .is_some_and(|defeat| defeat.claim.term == answer.report.term)
-                };
-                other != index && self.has_node(other, node) && self.is_member(other) && !has_lost()
-            }),
+            // Without an identity, an unknown leader may be that of a reused host.
+            Some(node) if self.cluster(index).is_none() => self
+                .all()
+                .any(|other| other != index && self.has_node(other, node) && self.is_member(other)),
             Some(node) => !self.has_node(index, node),
             None => has_majority,
         });

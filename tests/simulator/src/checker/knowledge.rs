@@ -268,6 +268,8 @@ impl Knowledge {
                         && node.has_diverged
                         && self.has_long_diverged(host)
             }
+            // A balancer that loses its way to the leader of a pair cannot tell that from its death.
+            Role::Replica if word.is_writable && servers.cluster().partner == Some(host) => false,
             Role::Replica if word.is_writable => {
                 self.writable_replicas.get(&host) > Some(&node.started.max(node.role_since))
             }
@@ -278,6 +280,10 @@ impl Knowledge {
             }),
             Role::None => false,
         }
+    }
+
+    pub(super) const fn has_had_writer(&self) -> bool {
+        self.writer.is_some()
     }
 
     /// Returns true if the server was restored after its last answer.

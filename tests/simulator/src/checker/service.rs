@@ -47,7 +47,11 @@ impl Checker {
                 self.fail(subject, symptom, &text);
             }
         }
+        // The only named server could as well be a primary with a source from outside: `tests/twins.rs`.
+        let has_twin = !self.records[index].knowledge.has_had_writer()
+            && matches!(view.file[..], [host] if servers.word(host).is_writable && servers.word(host).source.is_some());
         let is_ignored = runs
+            && !has_twin
             && has_healthy_file(subject)
             && !view.serves(servers, Service::Write)
             && view.disabled.is_empty()

@@ -107,7 +107,7 @@ pub(crate) struct Cluster {
     /// True if its leader replicates from a server that no balancer knows.
     has_channel: bool,
     /// The member from which its leader replicates.
-    partner: Option<Host>,
+    pub(crate) partner: Option<Host>,
     /// The last leader that was elected or promoted, even if it is dead.
     pub(crate) leader: Host,
     /// The term, timeline or epoch of `leader`.
