@@ -1,8 +1,8 @@
 //! The catalogue of incidents, for which the manual promises that `lb` is right: from a healthy
 //! cluster, one procedure and at most one unrelated fault.
 //!
-//! A step is `SECONDS KIND SERVER`, and the server 0 is the leader. `FAILOVER` is the system's own way
-//! to a new leader. No fault comes between steps that `+` joins.
+//! A step is `SECONDS KIND SERVER [BALANCER]`, and the server 0 is the leader. `FAILOVER` is the
+//! system's own way to a new leader. No fault comes between steps that `+` joins.
 
 use fastrand::Rng;
 
@@ -58,7 +58,7 @@ const PROCEDURES: &[(&str, &[System], Files, &str)] = &[
     ("channel from outside", &[Mysql], Usual, "2 ToggleChannel 0, 10 RestartWritable 0"),
     ("successor fails just after the start", &[Postgresql], Only(""), "2 Isolate 0, FAILOVER, 2 LbReinstall 0 + 8.1 PowerOff 0"),
     ("repair of the passive primary", &[Mysql], Usual, "2 RestartWritable 1, 5 Pair 0, 10 ResetReplica 0"),
-    ("drain of the active primary", &[Mysql], Only(""), "2 RestartWritable 1, 5 Pair 0, 12 LbDrain 0 + 2 Switchover 0 + 0 LbAccept 0"),
+    ("drain of the active primary", &[Mysql], Only(""), "2 RestartWritable 1, 5 Pair 0, 12 LbDrain 0 + 2 Switchover 0 + 0 LbAccept 0 + 0 LbAccept 0 1"),
     ("snapshot for a reset replica", &[Mysql], Usual, "2 RestartWritable 1, 5 ResetReplica 0, 12 ToggleReadOnly 0 + 3 ToggleReadOnly 0"),
     ("start beside a writable replica", &[Mysql], Usual, "2 RestartWritable 2, 5 LbReinstall 0"),
     ("failover to a backup server", &[Postgresql, Etcd], Only("backups"), "2 Switchover 0, 10 Isolate 0, FAILOVER"),
@@ -136,7 +136,12 @@ fn incident(
     let steps = text.split([',', '+']).filter_map(|step| {
         let (seconds, rest) = step.trim().split_once(' ')?;
         let seconds: f64 = seconds.parse().expect("a step starts with its delay");
-        Some(format!("{:.0} {rest} 0 8000,", seconds * 1000.0))
+        let balancer = if rest.split(' ').count() == 2 {
+            "0"
+        } else {
+            ""
+        };
+        Some(format!("{:.0} {rest} {balancer} 8000,", seconds * 1000.0))
     });
     let balancers = if fault.contains("Peer") {
         2

@@ -126,7 +126,7 @@ impl Case<'_> {
 
     /// Returns true if the pool has had a leader, and this server has not been in its cluster.
     pub(super) fn is_newcomer(&self, index: usize) -> bool {
-        self.last_leader.is_some() && !self.is_member(index)
+        self.record.leader.is_some() && !self.is_member(index)
     }
 
     /// Returns the answer of a server that is not silent.

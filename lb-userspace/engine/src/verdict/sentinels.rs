@@ -96,10 +96,10 @@ impl Sentinels {
             let is_own = stored == Some(&message.name) || last_leader == Some(message.address);
             (is_own || is_common).then_some((heard, is_own, &message.name))
         });
-        let (.., name) = names.max()??;
+        let (carriers, _, name) = names.max()??;
         let messages = self.messages.iter().filter_map(|(message, heard)| {
             let servers = count(&|other| other == message);
-            let is_about_pool = case.index_at(message.address).is_some() || 2 * servers > answering;
+            let is_about_pool = case.index_at(message.address).is_some() || 2 * servers > carriers;
             let order = (message.term, last_leader == Some(message.address), servers);
             (message.name == *name && is_about_pool).then_some((order, message, heard))
         });

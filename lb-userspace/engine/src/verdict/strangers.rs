@@ -11,7 +11,7 @@ impl Facts<'_> {
     pub(super) fn is_invited(&self, index: usize) -> bool {
         let (voice, last) = (&self.servers[index], self.record.cluster.as_ref());
         let is_in_last_cluster =
-            self.last_leader.is_none_or(|last| last == index) || self.cluster(index) == last;
+            self.last_leader.is_none_or(|it| it == index) || self.cluster(index) == last;
         let mut others = self.answering().filter(|&other| other != index);
         match voice.origin {
             Origin::Named if !voice.is_removed => true,
@@ -27,13 +27,14 @@ impl Facts<'_> {
         }
     }
 
-    /// Returns true if a named server accepts writes itself, or follows another server than `found`,
-    /// which may then be a copy.
-    fn objects(&self, named: usize, found: usize) -> bool {
-        let may_lead = self.role(named) == Role::Leader && self.source(named).is_none();
-        self.is_named(named)
-            && self.defeat(named).is_none()
-            && (may_lead || self.dissents(named, found))
+    /// Returns true if `other` suggests that `found` is a copy: it is named and accepts writes itself,
+    /// or it is known and follows another server.
+    fn objects(&self, other: usize, found: usize) -> bool {
+        match self.role(other) {
+            _ if self.defeat(other).is_some() => false,
+            Role::Leader => self.is_named(other) && self.source(other).is_none(),
+            _ => self.is_known(other) && self.dissents(other, found),
+        }
     }
 
     /// Returns true if `replica` is connected to another server than `leader`.

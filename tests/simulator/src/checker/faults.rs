@@ -28,8 +28,11 @@ impl Faults {
         let Subject { servers, view, .. } = subject;
         let has_other_target = |service| view.targets(service).iter().any(|&it| it != host);
         // A balancer cannot compare the claim of a server that it does not reach.
-        let claims =
-            |&other: &Host| view.hears(servers, other) && servers.nodes[other].role == Role::Leader;
+        let claims = |&other: &Host| {
+            view.hears(servers, other)
+                && (servers.nodes[other].role == Role::Leader
+                    || servers.cluster().partner == Some(other))
+        };
         let seems_replaced = || {
             servers.system != System::Galera
                 && !view.reaches(servers, host)
