@@ -63,7 +63,10 @@ impl Readers {
             let is_replaced = !targets.is_empty() && !targets.contains(&host);
             let is_unsuited = is_unsuited(servers, host);
             let may_move = is_unsuited || servers.nodes[host].is_backup;
+            // The time starts again if a server leaves the file, and its cluster brings it back.
+            let has_left = now < view.file_since + PATIENCE && !view.file.contains(&host);
             let is_due = is_replaced
+                && !has_left
                 && (is_unsuited && servers.system.lists_sessions() || is_unfit(servers, host))
                 && can_move
                 && view.hears(servers, host)

@@ -208,8 +208,11 @@ impl Pool {
     fn store_verdicts(&mut self, now: Instant, ruling: Ruling, actions: &mut Vec<Action>) -> bool {
         let mut has_new_doubt = false;
         self.leadership.vote = ruling.vote;
-        // A later answer may show that the last leader has lost.
-        self.leadership.is_contested = ruling.leader.is_none() && self.record.leader.is_some();
+        // A later answer may show that the last leader has lost, or that the leader is in a pair.
+        self.leadership.is_contested = match ruling.leader {
+            None => self.record.leader.is_some(),
+            Some(_) => !self.record.leads_with_source && self.partner_of_leader().is_some(),
+        };
         for (index, verdict) in ruling
             .verdicts
             .into_iter()
