@@ -343,7 +343,7 @@ impl LogWorker {
         let boot_time = boot_time();
         // A syslog server gets the header with each message.
         let header = match (self.log.header, &self.log.output) {
-            (LineHeader::Rfc3164, LogOutput::Stderr | LogOutput::File(_)) => syslog_header(),
+            (LineHeader::Rfc3164, LogOutput::Stderr | LogOutput::File(_)) => syslog_header(true),
             _ => String::new(),
         };
         while self.chunk.len() < CHUNK_SIZE

@@ -61,11 +61,14 @@ impl Output {
 
 /// Returns the header of RFC 3164 without the priority, as a syslog daemon writes it to a file:
 /// `Dec 18 12:12:56 host lb[77]: `. The time is local time, as the RFC requires.
-pub fn syslog_header() -> String {
+///
+/// The RFC pads the day with a space. In a file, it gets a zero, as from `journalctl`, or lnav would not
+/// recognize the lines.
+pub fn syslog_header(is_for_file: bool) -> String {
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let host = host.split(['.', '\n']).next().unwrap_or_default();
     let host = if host.is_empty() { "localhost" } else { host };
-    let now = Local::now().format("%b %e %H:%M:%S");
+    let now = Local::now().format(if is_for_file { "%b %d %T" } else { "%b %e %T" });
     format!("{now} {host} lb[{}]: ", std::process::id())
 }
 
@@ -196,7 +199,7 @@ impl Syslog {
         match (&self.to, self.header) {
             (SyslogTarget::Local(_), _) => write!(out, "<{priority}>lb[{pid}]: "),
             (SyslogTarget::Remote(_), LineHeader::Rfc3164) => {
-                write!(out, "<{priority}>{}", syslog_header())
+                write!(out, "<{priority}>{}", syslog_header(false))
             }
             (SyslogTarget::Remote(_), LineHeader::Default) => {
                 let now = humantime::format_rfc3339_millis(SystemTime::now());
