@@ -54,4 +54,5 @@ jobs:
         with:
           persist-credentials: false
       # The first seed is random.
+      - run: .github/run-in-debian cargo xtask simulate --incidents
       - run: .github/run-in-debian cargo xtask simulate --for 1h

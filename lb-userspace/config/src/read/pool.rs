@@ -42,12 +42,19 @@ pub(super) enum RoleTable {
 }
 
 fn read_identity(mut fields: Fields<'_>) -> IdentityCheck {
-    let identity = IdentityCheck {
+    let mut identity = IdentityCheck {
         cluster: read_extractor(&mut fields, "cluster"),
         cluster_name: read_extractor(&mut fields, "cluster_name"),
         cluster_size: read_extractor(&mut fields, "cluster_size"),
         server: read_extractor(&mut fields, "server"),
+        expect: None,
     };
+    let has_name = identity.cluster_name.is_some() || identity.cluster.is_some();
+    identity.expect = fields.read("expect", |value| match crate::parser::value::text(value)? {
+        _ if !has_name => Err("these servers report no name for their cluster; remove this key, or set identity.cluster_name; for Redis, set role.sentinel = \"NAME\"".to_owned()),
+        "" => Err("the name is empty; write the name that `lb state` shows".to_owned()),
+        name => Ok(name.to_owned()),
+    });
     fields.report_unknown_keys();
     identity
 }

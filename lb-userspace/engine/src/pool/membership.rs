@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use lb_config::{RoleCheck, Server};
+use lb_config::{IdentityCheck, RoleCheck, Server};
 
 use super::{Pool, PoolSettings, index_by_name};
 use crate::action::{Action, Notice};
@@ -30,7 +30,8 @@ impl Pool {
         let mut actions = Vec::new();
         let role_check_changed =
             is_role_check_changed(self.settings.role.as_ref(), pool.role.as_ref())
-                || self.settings.identity != pool.identity;
+                || without_pin(self.settings.identity.as_ref())
+                    != without_pin(pool.identity.as_ref());
         if role_check_changed {
             self.record.forget();
         }
@@ -158,4 +159,11 @@ fn is_role_check_changed(old: Option<&RoleCheck>, new: Option<&RoleCheck>) -> bo
         })
     };
     without_limits(old) != without_limits(new)
+}
+
+/// The pinned name does not change what the answers mean.
+fn without_pin(identity: Option<&IdentityCheck>) -> Option<IdentityCheck> {
+    identity
+        .cloned()
+        .map(|it| IdentityCheck { expect: None, ..it })
 }

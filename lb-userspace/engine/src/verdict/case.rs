@@ -34,8 +34,8 @@ pub(crate) struct Voice<'a> {
     pub(crate) is_listed: bool,
     /// True if that means that the cluster has removed it.
     pub(crate) is_removed: bool,
-    /// True if the names have moved away from its cluster, so it is about to leave the pool.
-    pub(crate) is_left_behind: bool,
+    /// True if its cluster lacks the pinned name, or the names have moved away from that cluster.
+    pub(crate) is_excluded: bool,
     pub(crate) is_backup: bool,
     pub(crate) is_up: bool,
     /// Without roles: true if it gets clients, by its last verdict or from the previous agent.

@@ -102,7 +102,7 @@ impl Decision<'_> {
         // Without a leader, the operator needs to know why a claim does not count.
         let shown = claim.clone().filter(|_| self.leader.is_none());
         let (reason, usability) = match (claim.clone(), facts.aliases[index]) {
-            _ if voice.is_left_behind => (Reason::Foreign, Usability::Down),
+            _ if voice.is_excluded => (Reason::Foreign, Usability::Down),
             _ if is_early => (Reason::Waits(Wait::FirstChecks), Usability::Unchecked),
             (Some(it @ Reason::Waits(Wait::Check)), _) if self.awaits_part => {
                 (it, Usability::Unchecked)
@@ -130,7 +130,7 @@ impl Decision<'_> {
             .evidence
             .map_or(self.leader, |_| self.leader_since(index));
         Verdict {
-            is_provisional: is_refused && confirming.is_none() && !voice.is_left_behind,
+            is_provisional: is_refused && confirming.is_none() && !voice.is_excluded,
             is_in_doubt: usability == Usability::Up && self.is_in_doubt(index, &reason),
             reason,
             usability,

@@ -47,6 +47,8 @@ pub(super) struct Cluster<'a> {
     pub reach: Reach,
     /// True if the servers are from the list in the system's `discover`.
     pub has_list: bool,
+    /// The name that the servers report for their cluster.
+    pub name: Option<String>,
     /// The value of `discover`, if it is not the system's.
     pub discover: Option<Value>,
     /// True if the server rejects the checks with the given login.
@@ -547,7 +549,11 @@ async fn describe<'a>(
         true => grants::find_problem(&approach.pool(&server)?, server.address).await,
         false => None,
     };
+    let identity = approach.pool(&server).ok().and_then(|pool| pool.identity);
+    let identity = identity.filter(|it| it.cluster_name.is_some());
+    let name = identity.zip(report.identity.cluster.as_ref());
     let mut cluster = Cluster {
+        name: name.map(|(check, cluster)| check.name_in(cluster).to_owned()),
         has_session_login,
         session_problem,
         system,

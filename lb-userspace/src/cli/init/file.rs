@@ -200,6 +200,7 @@ pub(super) struct ConfigText {
     peers: Option<PeerLayout>,
     /// Replaces the system's value.
     discover: Option<Value>,
+    cluster_name: Option<String>,
 }
 
 impl ConfigText {
@@ -216,6 +217,7 @@ impl ConfigText {
             has_hook: cluster.reach == Reach::Ethernet,
             peers: None,
             discover: cluster.discover.clone(),
+            cluster_name: cluster.name.clone(),
         }
     }
 
@@ -240,6 +242,7 @@ impl ConfigText {
             has_hook: reach == Reach::Ethernet,
             peers: None,
             discover: None,
+            cluster_name: None,
         }
     }
 
@@ -361,6 +364,14 @@ impl fmt::Display for ConfigText {
         if let Some(discover) = &self.discover {
             writeln!(out, "discover = {}", format_value(discover))?;
         }
+        if let Some(name) = &self.cluster_name {
+            writeln!(
+                out,
+                "# This refuses the servers of other clusters. Turn it on, unless a second site with another\n\
+                 # name must be able to take over.\n# identity.expect = {}",
+                format_value(&name.as_str().into())
+            )?;
+        }
         let any = if self.is_ipv6 { "[::]" } else { "*" };
         let vip = self.peers.as_ref().map(|peers| match peers.vip {
             IpAddr::V4(vip) => vip.to_string(),
@@ -435,6 +446,7 @@ mod tests {
                 reach: Reach::Ethernet,
                 has_hook: true,
                 discover: None,
+                cluster_name: None,
                 peers: Some(PeerLayout {
                     vip: "fd00::100".parse().unwrap(),
                     balancers: balancers.to_vec(),

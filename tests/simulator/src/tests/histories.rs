@@ -186,7 +186,7 @@ fn expect_no_failure(seeds: impl IntoIterator<Item = u64>) {
 #[test]
 fn the_leader_of_a_healthy_cluster_has_the_writes_after_any_history() {
     expect_no_failure(0..70);
-    // Stored identities and sources that no answer corrects, late members, and a former stand-in.
+    // Stored identities and sources that no answer corrects, late members, and a former stranger.
     expect_no_failure([257, 504, 966, 2632, 4443]);
 }
 

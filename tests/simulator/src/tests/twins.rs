@@ -26,7 +26,11 @@ fn answers(scenario: &Scenario, end: Time) -> (Servers, Vec<String>) {
             let mut word = servers.word(host);
             word.source = word.source.map(|source| source.min(4));
             match servers.nodes[host].power {
-                Power::Running => word.results().to_string(),
+                Power::Running => format!(
+                    "{} {:?}",
+                    word.results(),
+                    ["/primary", "/replica"].map(|path| word.page(path))
+                ),
                 power => format!("{power:?}"),
             }
         }));
@@ -52,4 +56,24 @@ fn a_writable_replica_answers_like_a_primary_with_an_outside_source() {
     assert!(failures.iter().any(|failure| {
         failure.at < end && matches!(failure.symptom, Symptom::DeposedWriter | Symptom::Outage)
     }));
+}
+
+#[test]
+fn without_terms_a_reused_host_answers_like_a_successor() {
+    let reuse = "0 raft 1 1: 0 Replace 1 0 0, 5000 Reuse 0 0 0";
+    let election =
+        "0 raft 1 1: 0 PowerOff 1 0 0, 5000 Start 0 0 0, 0 Isolate 0 0 0, 0 Promote 0 0 0";
+    let [(first, said), (second, also_said)] =
+        [reuse, election].map(|line| answers(&Scenario::from_line(line).unwrap(), seconds(30)));
+    assert_eq!(said.iter().zip(&also_said).find(|(a, b)| a != b), None);
+    assert_eq!((first.cluster().leader, second.cluster().leader), (1, 2));
+}
+
+#[test]
+fn a_switchover_in_a_pair_changes_no_answer() {
+    let pair = "0 mysql 1 1: 0 RestartWritable 1 0 0, 5000 Pair 0 0 0, 0 Stop 2 0 0";
+    let [(first, said), (second, also_said)] = [pair, &format!("{pair}, 5000 Switchover 0 0 0")]
+        .map(|line| answers(&Scenario::from_line(line).unwrap(), seconds(30)));
+    assert_eq!(said.iter().zip(&also_said).find(|(a, b)| a != b), None);
+    assert_eq!((first.cluster().leader, second.cluster().leader), (1, 2));
 }

@@ -145,6 +145,7 @@ impl Pool {
             .and_then(|vote| self.index_at(vote.address))
             .filter(|&voted| voted != index && self.members[voted].role() == Role::Leader);
         match &verdict.reason {
+            _ if self.lacks_pinned_name(member) => Err(format!("{name} {}", self.describe(index))),
             _ if voted.is_some() => Err(format!(
                 "the Sentinels name {}: stop them first, or let them fail over",
                 vote.map_or(member.server.address, |vote| vote.address)

@@ -238,6 +238,10 @@ impl Pool {
 
     /// Finds the servers of the record among those of a new configuration.
     pub(in crate::pool) fn align_record(&mut self, pool: &lb_config::Pool) {
+        // The wins of a cluster that the operator has ruled out mean nothing.
+        if self.record.leader.is_some() && !self.allows(self.record.cluster.as_ref()) {
+            self.forget();
+        }
         let record = &mut self.record;
         if record.servers.is_empty() {
             return;

@@ -199,6 +199,19 @@ impl Pool {
                 format!("leads according to the balancer {peer}, but does not answer this one"),
                 "check the network between them".to_owned(),
             ),
+            Reason::Foreign if self.lacks_pinned_name(member) => (
+                match member
+                    .answer
+                    .as_ref()
+                    .and_then(|it| it.identity.cluster.as_ref())
+                {
+                    Some(own) => {
+                        format!("belongs to the cluster {own}, which identity.expect does not name")
+                    }
+                    None => "reports no cluster name, but the pool has identity.expect".to_owned(),
+                },
+                "remove it from the pool, or correct that key".to_owned(),
+            ),
             Reason::Foreign if cluster.is_empty() => {
                 return (
                     "belongs to a cluster that the named servers have left".to_owned(),

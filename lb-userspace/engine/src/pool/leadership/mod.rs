@@ -120,6 +120,26 @@ impl Pool {
         self.settings.role.as_ref()?.sentinel.as_ref()
     }
 
+    /// Returns false if `identity.expect` refuses a cluster with this identity.
+    fn allows(&self, cluster: Option<&String>) -> bool {
+        self.settings
+            .identity
+            .as_ref()
+            .is_none_or(|identity| identity.allows(cluster))
+    }
+
+    /// Returns true if `identity.expect` refuses a server. One that is starting may have no name yet.
+    fn lacks_pinned_name(&self, member: &Member) -> bool {
+        let cluster = member
+            .answer
+            .as_ref()
+            .and_then(|it| it.identity.cluster.as_ref());
+        !self.allows(cluster)
+            && (cluster.is_some()
+                || member.role() != Role::Unknown && !member.is_adopted()
+                || member.has_passed())
+    }
+
     /// Returns the leader, and its term if it has one.
     pub fn leader(&self) -> Option<(&Member, Option<u64>)> {
         let leader = &self.members[self.leadership.selected.filter(|_| self.has_roles())?];
@@ -273,6 +293,7 @@ impl Pool {
         let voices = self.members.iter().enumerate().map(|(index, member)| {
             let (server, word) = (&member.server, self.record.servers.get(&member.server.name));
             let is_unlisted = server.origin == lb_config::Origin::Unlisted && !has_moved;
+            let is_excluded = member.is_left_behind || self.lacks_pinned_name(member);
             let has_writes = (last_leader == Some(index)
                 || !self.has_roles() && self.record.cluster.is_some())
                 && word.is_some_and(|word| word.claim.cluster == self.record.cluster);
@@ -285,9 +306,9 @@ impl Pool {
                 },
                 is_listed: !has_list || !is_unlisted && self.discovery.lists(server.address),
                 is_removed: is_unlisted && removes,
-                is_left_behind: member.is_left_behind,
+                is_excluded,
                 is_backup: server.backup,
-                is_up: member.phase.is_up() && !member.is_left_behind,
+                is_up: member.phase.is_up() && !is_excluded,
                 is_in_use: match member.verdict.reason {
                     Reason::Belongs | Reason::Waits(Wait::Check) => true,
                     Reason::NoClaim => member.phase != Phase::Unchecked && !state.first_checks_done,
@@ -301,7 +322,7 @@ impl Pool {
                     self.evidence() == Some(Evidence::Election),
                     self.leader_position,
                 ),
-                answer: member.answer.as_ref().filter(|_| !member.is_left_behind),
+                answer: member.answer.as_ref().filter(|_| !is_excluded),
                 word,
                 company: member.company,
                 heard_by: None,

@@ -58,7 +58,7 @@ impl Hearsay {
             let is_heard = |own: &Answer| {
                 !voice.is_overdue && (own.age == Age::Latest || own.confirmed == Role::Leader)
             };
-            if voice.is_left_behind {
+            if voice.is_excluded {
                 continue;
             }
             if voice.address == leader.address
@@ -87,7 +87,7 @@ fn unknown_server<'a>(address: SocketAddr) -> Voice<'a> {
         origin: case::Origin::Listed,
         is_listed: true,
         is_removed: false,
-        is_left_behind: false,
+        is_excluded: false,
         is_backup: false,
         is_up: false,
         is_in_use: false,
@@ -165,6 +165,10 @@ impl Pool {
         (peer, has_same_file): (IpAddr, bool),
         (theirs, leader): (&Testimony, Option<&Leader>),
     ) -> Vec<Action> {
+        // The peer may not have the file with the pinned name yet.
+        if !self.allows(theirs.older.cluster.as_ref()) {
+            return self.lose_peer(now, peer);
+        }
         let (mut testimony, mut actions) = (theirs.clone(), Vec::new());
         let has_same_leader = self.leader().map(|(own, term)| (own.server.address, term))
             == leader.map(|leader| (leader.address, leader.term));

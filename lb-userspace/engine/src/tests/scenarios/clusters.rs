@@ -331,3 +331,95 @@ fn a_check_that_only_shows_progress_looks_at_no_other_server() {
         }
     }
 }
+
+fn pinned_to(name: Option<&str>) -> Config {
+    let mut config = config_with(Evidence::Lock);
+    config.pools.get_mut("kv").unwrap().identity = Some(IdentityCheck {
+        cluster: Some(Extractor::Pointer("/id".into())),
+        cluster_name: Some(Extractor::Pointer("/name".into())),
+        expect: name.map(str::to_owned),
+        ..IdentityCheck::default()
+    });
+    config
+}
+
+#[test]
+fn a_server_without_the_pinned_name_gets_no_clients_even_in_a_healthy_cluster() {
+    for (cluster, writer) in [
+        (Some("eu/main/7"), Some(1)),
+        (Some("test/7"), None),
+        (None, None),
+    ] {
+        let mut test = TestAgent::new(pinned_to(Some("eu/main")));
+        for _ in 0..3 {
+            test.now += SETTLE_TIME;
+            for (number, response) in [
+                (1, Leader(Some(5))),
+                (2, Replica(Some(5))),
+                (3, Replica(Some(5))),
+            ] {
+                test.answer(number, response, |report| {
+                    report.identity.cluster = cluster.map(str::to_owned)
+                });
+            }
+        }
+        assert_eq!(test.writer(), writer, "{cluster:?}");
+        assert_eq!(test.targets(READ).is_empty(), writer.is_none());
+        if writer.is_none() {
+            assert!(test.problem().unwrap().contains("identity.expect"));
+            assert!(
+                accept(&mut test, 1)
+                    .unwrap_err()
+                    .contains("identity.expect")
+            );
+        }
+    }
+}
+
+#[test]
+fn a_reload_that_pins_a_name_moves_the_clients_to_that_cluster() {
+    let mut test = TestAgent::new(pinned_to(None));
+    test.answer_in("test/1", 1, Leader(Some(5)));
+    test.answer_in("test/1", 2, Replica(Some(5)));
+    test.answer_in("main/2", 3, Leader(Some(1)));
+    let id = test.id(WRITE, 1);
+    assert_eq!(test.writer(), Some(1));
+    let config = Box::new(pinned_to(Some("main")));
+    assert!(reset_targets(&test.handle(Event::Configured { config })).contains(&id));
+    assert_eq!(test.writer(), Some(3));
+}
+
+#[test]
+fn a_defeat_in_the_first_checks_counts_in_either_order() {
+    for order in [[1, 2], [2, 1]] {
+        let mut test = start(Evidence::Lock);
+        test.check(3, Refused);
+        for number in order {
+            test.answer(number, Leader(Some(number.into())), |_| ());
+        }
+        assert_eq!(test.writer(), Some(2));
+        test.fail(2, Refused);
+        test.now += SETTLE_TIME;
+        test.answer(1, Leader(Some(1)), |_| ());
+        assert_eq!(test.writer(), None);
+    }
+}
+
+#[test]
+fn the_newer_term_of_a_backup_server_counts_if_most_servers_follow_it() {
+    let mut test = during_drill();
+    test.answer(2, Replica(Some(6)), |_| ());
+    assert_eq!(test.writer(), Some(3));
+}
+
+#[test]
+fn a_record_and_a_testimony_with_a_stand_in_still_parse() {
+    let record = r#"{"kv": {"leader": "n1", "term": 5, "is_stand_in": true, "servers": {}}}"#;
+    assert_eq!(
+        parse_records(record.as_bytes()).unwrap()["kv"].term,
+        Some(5)
+    );
+    let text = r#"{"is_stand_in": true, "has_majority": false, "leader_since_unix_ms": 7}"#;
+    let testimony: crate::record::Testimony = serde_json::from_str(text).unwrap();
+    assert_eq!(testimony.leader_since_unix_ms, Some(7));
+}

@@ -17,11 +17,17 @@ enum Says {
     Calling(u8),
     /// It is writable, and its replication from this server is stopped.
     Stopped(u8),
+    /// It is read-only, and has no source.
+    Locked,
     Gone,
 }
-use Says::{Calling, Gone, Primary, ReadOnly, Stopped, Writable};
+use Says::{Calling, Gone, Locked, Primary, ReadOnly, Stopped, Writable};
 
 fn writer_after(answers: &[(u8, Says)]) -> Option<u8> {
+    agent_after(answers).writer()
+}
+
+fn agent_after(answers: &[(u8, Says)]) -> TestAgent {
     let mut test = start(Evidence::Claim);
     for &(number, says) in answers {
         let (response, source) = match says {
@@ -30,6 +36,7 @@ fn writer_after(answers: &[(u8, Says)]) -> Option<u8> {
                 continue;
             }
             Primary => (Leader(None), None),
+            Locked => (NoRole(None), None),
             ReadOnly(source) => (Replica(None), Some(source)),
             Writable(source) | Calling(source) | Stopped(source) => (Leader(None), Some(source)),
         };
@@ -44,7 +51,7 @@ fn writer_after(answers: &[(u8, Says)]) -> Option<u8> {
             });
         }
     }
-    test.writer()
+    test
 }
 
 #[test]
@@ -57,12 +64,13 @@ fn a_writable_replica_only_leads_after_a_promotion() {
             None,
         ),
         (
-            "it takes over the primary's channel",
+            "it takes over the primary's channel and replica",
             &[
                 (2, Writable(1)),
                 (1, Writable(9)),
                 (1, Gone),
                 (2, Writable(9)),
+                (3, ReadOnly(2)),
             ],
             Some(2),
         ),
@@ -116,7 +124,7 @@ fn a_writable_replica_only_leads_after_a_promotion() {
         (
             "all replicas leave the primary",
             &[(2, Primary), (3, ReadOnly(2))],
-            None,
+            Some(2),
         ),
     ];
     for (case, answers, expected) in table {
@@ -139,4 +147,55 @@ fn of_two_primaries_that_follow_each_other_the_first_gets_the_writes_until_it_fa
     assert_eq!(writer_after(&answers), Some(2));
     answers.extend([(2, Gone), (1, Calling(2))]);
     assert_eq!(writer_after(&answers), Some(1));
+}
+
+const PAIR: [(u8, Says); 3] = [(1, Writable(2)), (2, Writable(1)), (3, Gone)];
+
+#[test]
+fn only_its_own_answer_makes_the_leader_a_replica() {
+    let repair = [(2, Stopped(1)), (2, Primary), (1, Writable(2))];
+    assert_eq!(writer_after(&[PAIR, repair].concat()), Some(1));
+    let healthy = [(1, Primary), (2, Writable(1)), (3, Gone)];
+    for switchover in [
+        [(1, Writable(2)), (2, Primary)],
+        [(2, Primary), (1, Writable(2))],
+    ] {
+        assert_eq!(writer_after(&[&healthy[..], &switchover].concat()), Some(2));
+    }
+}
+
+#[test]
+fn the_drain_of_a_pair_names_the_command_that_moves_the_writes() {
+    let mut test = agent_after(&PAIR);
+    let mut config = Box::new(test.agent.config().clone());
+    drain_server(&mut config, 1, test.now, DRAIN);
+    test.handle(Event::Configured { config });
+    assert_eq!(test.writer(), None);
+    assert!(test.problem().unwrap().contains("lb accept kv/n2"));
+    accept(&mut test, 2).unwrap();
+    assert_eq!(test.writer(), Some(2));
+}
+
+#[test]
+fn a_reset_replica_gets_no_writes_during_a_snapshot_of_the_primary() {
+    let mut answers = vec![
+        (1, Primary),
+        (2, Writable(1)),
+        (3, Gone),
+        (2, Primary),
+        (1, Primary),
+    ];
+    answers.extend([(1, Locked), (2, Primary)]);
+    assert_eq!(writer_after(&answers), None);
+    answers.push((1, Primary));
+    assert_eq!(writer_after(&answers), Some(1));
+}
+
+#[test]
+fn a_lone_server_with_an_unknown_source_needs_a_command() {
+    let mut test = agent_after(&[(1, Writable(9)), (2, Gone), (3, Gone)]);
+    assert_eq!(test.writer(), None);
+    assert!(test.problem().unwrap().contains("lb accept kv/n1"));
+    accept(&mut test, 1).unwrap();
+    assert_eq!(test.writer(), Some(1));
 }
