@@ -14,6 +14,7 @@ use lb_engine::sessions::Silence;
 use lb_kernel::clock;
 use lb_kernel::flows::{self, ConnectionState};
 use rustix::net::{Shutdown, shutdown};
+use serde::{Deserialize, Serialize};
 use tracing::debug;
 
 use super::event_loop::Context;
@@ -84,6 +85,15 @@ pub(super) struct Connection {
     quiet_sample_us: Option<u64>,
 }
 
+/// What the sockets do not show to the next agent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Progress {
+    /// True if the server has spoken last.
+    is_answered: bool,
+    is_half_closed: bool,
+    is_complete: [bool; 2],
+}
+
 /// How a connection has ended, or why it was not established.
 pub(super) type Ending = Result<EndKind, Reason>;
 
@@ -148,6 +158,11 @@ impl Connection {
         }
         match step {
             Step::Wait if self.setup.is_none() => self.sample(context),
+            // A reader that never takes its last bytes is idle, too.
+            Step::At(time) if self.setup.is_none() => match self.sample(context) {
+                Step::At(sample) => Step::At(sample.min(time)),
+                step => step,
+            },
             step => step,
         }
     }
@@ -253,13 +268,32 @@ impl Connection {
     }
 
     /// Returns what the next agent needs. It connects again if no byte has reached the server.
-    pub(super) fn hand_over(mut self, shared: &Shared) -> Option<Parts> {
-        if let Some(end) = self.relay.reset_by() {
+    pub(super) fn hand_over(mut self, shared: &Shared) -> Option<(Parts, Progress)> {
+        if let Some(end) = self.relay.reset_by().filter(|_| self.relay.is_aborted()) {
             self.finish(shared, Ok(end));
             return None;
         }
         self.parts.server.take_if(|_| self.setup.is_some());
-        Some(self.parts)
+        let progress = Progress {
+            is_answered: self.parts.last_speaker == End::Server,
+            is_half_closed: self.setup.is_some_and(|setup| setup.is_half_closed),
+            is_complete: self.relay.is_complete,
+        };
+        Some((self.parts, progress))
+    }
+
+    /// Continues where the previous agent has stopped.
+    pub(super) fn with_progress(mut self, progress: Progress) -> Self {
+        self.parts.last_speaker = if progress.is_answered {
+            End::Server
+        } else {
+            End::Client
+        };
+        self.relay.is_complete = progress.is_complete;
+        if let Some(setup) = &mut self.setup {
+            setup.is_half_closed = progress.is_half_closed;
+        }
+        self
     }
 
     /// Closes or resets both sockets, and counts and logs the end.

@@ -14,7 +14,7 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 use slab::Slab;
 
 use super::Shared;
-use super::connection::{Connection, Ending, Parts};
+use super::connection::{Connection, Ending, Parts, Progress};
 use super::machine::{End, Step};
 use super::policy::Assignment;
 use super::stream::Buffers;
@@ -276,7 +276,7 @@ impl EventLoop {
     }
 
     /// Removes all connections. With `keep`, returns them, and otherwise resets them.
-    pub(super) fn stop(&mut self, keep: bool) -> Vec<Parts> {
+    pub(super) fn stop(&mut self, keep: bool) -> Vec<(Parts, Progress)> {
         let keys: Vec<usize> = self.connections.iter().map(|(key, _)| key).collect();
         let kept = keys.into_iter().filter_map(|key| match keep {
             true => self.remove(key).hand_over(&self.context.shared),

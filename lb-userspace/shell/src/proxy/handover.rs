@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use super::Listeners;
-use super::connection::{Client, Connection, Parts, Server};
+use super::connection::{Client, Connection, Parts, Progress, Server};
 use super::policy::{Lease, Policy, Request};
 use super::sockets::set_options;
 use super::stream::Stream;
@@ -66,6 +66,9 @@ struct SavedConnection {
     bytes: [u64; 2],
     /// The part of them that was not forwarded yet, in Base64.
     pending: [String; 2],
+    /// Releases up to 0.4.0 lack this.
+    #[serde(default)]
+    progress: Progress,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -87,7 +90,7 @@ pub(super) struct KeptConnection {
 }
 
 impl KeptConnection {
-    pub(super) fn keep(parts: Parts) -> io::Result<Self> {
+    pub(super) fn keep((parts, progress): (Parts, Progress)) -> io::Result<Self> {
         let Parts {
             client,
             streams: [mut to_server, mut to_client],
@@ -121,6 +124,7 @@ impl KeptConnection {
             is_counted: client.is_counted,
             accepted_us: client.accepted_us,
             server: saved_server,
+            progress,
             bytes: [to_server.bytes, to_client.bytes],
             pending: pending.map(|bytes| BASE64_STANDARD.encode(bytes)),
         };
@@ -159,7 +163,7 @@ impl KeptConnection {
             is_counted: saved.is_counted,
             accepted_us: saved.accepted_us,
         };
-        Ok(Connection::new(client, server, streams))
+        Ok(Connection::new(client, server, streams).with_progress(saved.progress))
     }
 
     /// Returns the ID under which the connection is counted, if it has a server.

@@ -7,11 +7,14 @@ use super::{End, Failure, Read, Readiness, Step};
 /// After this many reads in one direction, the other connections of the thread get their turn.
 const READS_PER_TURN: u32 = 8;
 
-/// How long the last bytes of an end that has reset the connection may take to be forwarded.
+/// How long the last bytes of an end that has reset the connection without a FIN may take to be
+/// forwarded. The other end may not be reading, and must learn of the reset.
 const LAST_WORDS_US: u64 = 5_000_000;
 
 /// No event says that a socket's bytes are acknowledged, so this is tested at this interval.
 const ACKNOWLEDGMENT_INTERVAL_US: u64 = 10_000;
+/// The same after [`LAST_WORDS_US`].
+const SLOW_READER_INTERVAL_US: u64 = 1_000_000;
 
 /// The two sockets, and the bytes between them.
 pub(in crate::proxy) trait Wire {
@@ -35,6 +38,9 @@ pub(in crate::proxy) trait Wire {
 pub(in crate::proxy) struct Relay {
     /// True if all bytes of this end were read.
     is_read: [bool; 2],
+    /// True if this end has sent a FIN before any RST. A closed socket answers even a keepalive with a
+    /// RST, which must not cut its stream.
+    pub(in crate::proxy) is_complete: [bool; 2],
     /// The first end whose FIN was forwarded.
     first_closed: Option<End>,
     /// The end that has reset the connection, and the deadline for its last bytes.
@@ -65,6 +71,11 @@ impl Relay {
             .map(|(end, _)| [EndKind::ClientReset, EndKind::ServerReset][end])
     }
 
+    /// Returns true if an end has reset the connection in the middle of its stream.
+    pub(in crate::proxy) fn is_aborted(&self) -> bool {
+        self.reset.is_some_and(|(end, _)| !self.is_complete[end])
+    }
+
     /// Does all that the sockets allow. The caller closes them when there is a result, which also sends
     /// the second FIN.
     pub(in crate::proxy) fn advance(
@@ -74,6 +85,9 @@ impl Relay {
     ) -> Step<EndKind> {
         if let Some((end, deadline)) = self.reset {
             return self.deliver_last_words(end, deadline, ends, wire);
+        }
+        for end in End::BOTH {
+            self.is_complete[end] |= ends[end].has_fin && !ends[end].has_error;
         }
         let mut step = Step::Wait;
         // The end of an aborted stream must not be taken for a FIN.
@@ -118,20 +132,22 @@ impl Relay {
         let done = Step::Done(self.reset_by().unwrap_or(EndKind::ResetByBalancer));
         ends[from].is_readable = true;
         match self.pump(from, ends, wire) {
-            _ if now >= deadline => return done,
+            _ if now >= deadline && !self.is_complete[from] => return done,
             Stop::Stale => return done,
             Stop::Broken(end) if end == to => return done,
             Stop::TurnOver => return Step::Again,
-            Stop::Waits if wire.has_backlog(from) => return Step::At(deadline),
+            Stop::Waits if wire.has_backlog(from) && now < deadline => return Step::At(deadline),
+            Stop::Waits if wire.has_backlog(from) => return Step::Wait,
             // It has sent a FIN before its RST, so its stream is complete.
             Stop::Finished if !ends[from].is_aborted && self.first_closed != Some(from) => {
-                self.first_closed = Some(from);
+                (self.first_closed, self.is_complete[from]) = (Some(from), true);
                 wire.send_fin(to);
             }
             Stop::Waits | Stop::Finished | Stop::Broken(_) => {}
         }
         match wire.is_sending(to) {
-            true => Step::At(now + ACKNOWLEDGMENT_INTERVAL_US),
+            true if now < deadline => Step::At(now + ACKNOWLEDGMENT_INTERVAL_US),
+            true => Step::At(now + SLOW_READER_INTERVAL_US),
             false => done,
         }
     }

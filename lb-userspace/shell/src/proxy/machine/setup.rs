@@ -23,6 +23,10 @@ const ANSWER_US: u64 = 1_000_000;
 /// within this time, it is taken for the end of the request. A later one is taken for a timeout.
 const HALF_CLOSE_US: u64 = 200_000;
 
+/// The search for a FIN behind a long request ends after this time, even if the client still sends.
+const EXAMINATION_US: u64 = 500_000;
+/// No event says that another connection has freed its memory, so this is tested at this interval.
+const MEMORY_INTERVAL_US: u64 = 10_000;
 /// So many bytes of a waiting client are read. Further ones stay in the socket.
 pub(in crate::proxy) const READ_AHEAD: usize = 16 << 10;
 
@@ -84,9 +88,10 @@ enum Stage {
         retry_us: u64,
     },
     /// The server has accepted after a wait. The client's FIN may be behind a long request, so that is
-    /// read until it pauses.
+    /// read until it pauses, or until `end_us`. There is no `pause_us` while it waits for memory.
     Reading {
-        pause_us: u64,
+        pause_us: Option<u64>,
+        end_us: u64,
     },
 }
 
@@ -100,7 +105,7 @@ pub(in crate::proxy) struct Setup {
     /// does not make a FIN late.
     since_us: Option<u64>,
     /// True if the client's FIN came early enough to be the end of its request.
-    is_half_closed: bool,
+    pub(in crate::proxy) is_half_closed: bool,
 }
 
 /// The next stage, or when to look at the present one again.
@@ -146,8 +151,8 @@ impl Setup {
                     started_us,
                     retry_us,
                 } => self.wait_for_server(choice, [started_us, retry_us], ends, world),
-                Stage::Reading { pause_us } => {
-                    Self::read_request(pause_us, &mut ends[End::Client], world)
+                Stage::Reading { pause_us, end_us } => {
+                    Self::read_request(pause_us, end_us, &mut ends[End::Client], world)
                 }
             };
             match next {
@@ -275,12 +280,10 @@ impl Setup {
                 && world.request_length() < READ_AHEAD
                 && read_once(client, world)
             {}
-            return match has_waited
-                && world.request_length() >= READ_AHEAD
-                && world.reserve_memory()
-            {
+            return match has_waited && world.request_length() >= READ_AHEAD {
                 true => Ok(Stage::Reading {
-                    pause_us: now_us + HALF_CLOSE_US,
+                    pause_us: None,
+                    end_us: now_us + EXAMINATION_US,
                 }),
                 false => Err(Step::Done(Ok(()))),
             };
@@ -356,23 +359,34 @@ impl Setup {
         }
     }
 
-    fn read_request(pause_us: u64, client: &mut Readiness, world: &mut impl Surroundings) -> Next {
+    fn read_request(
+        pause_us: Option<u64>,
+        end_us: u64,
+        client: &mut Readiness,
+        world: &mut impl Surroundings,
+    ) -> Next {
         let (length, now_us) = (world.request_length(), world.now_us());
-        while client.is_readable
+        let has_memory = pause_us.is_some() || world.reserve_memory();
+        while has_memory
+            && client.is_readable
             && world.request_length() < BUFFERED_MAX
             && read_once(client, world)
         {}
-        match world.request_length() {
+        match (world.request_length(), pause_us) {
             _ if client.has_fin || client.has_error => {
                 world.count(Reason::ResetRelayed);
                 fail(Reason::ResetRelayed)
             }
-            BUFFERED_MAX.. => Err(Step::Done(Ok(()))),
-            new if new > length => Ok(Stage::Reading {
-                pause_us: now_us + HALF_CLOSE_US,
+            (new, _) if new >= BUFFERED_MAX || now_us >= end_us || world.is_stale() => {
+                Err(Step::Done(Ok(())))
+            }
+            _ if !has_memory => Err(Step::At(now_us + MEMORY_INTERVAL_US)),
+            (new, Some(pause_us)) if new == length && now_us >= pause_us => Err(Step::Done(Ok(()))),
+            (new, Some(pause_us)) if new == length => Err(Step::At(pause_us.min(end_us))),
+            _ => Ok(Stage::Reading {
+                pause_us: Some(now_us + HALF_CLOSE_US),
+                end_us,
             }),
-            _ if now_us < pause_us && !world.is_stale() => Err(Step::At(pause_us)),
-            _ => Err(Step::Done(Ok(()))),
         }
     }
 }

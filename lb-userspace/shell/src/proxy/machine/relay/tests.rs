@@ -231,3 +231,37 @@ fn in_any_order_of_events_the_bytes_and_the_end_arrive() {
     seen.dedup();
     assert_eq!(seen.len(), 5);
 }
+
+#[test]
+fn a_slow_reader_gets_all_bytes_before_a_fin_but_not_before_a_bare_reset() {
+    for has_fin in [true, false] {
+        let (mut model, mut relay) = (Model::default(), Relay::default());
+        let mut ends = [Readiness::default(); 2];
+        let server = &mut model.sockets[End::Server];
+        (server.sent, server.unread, server.has_fin) = (100, (0..100).collect(), has_fin);
+        let has_ended = (0..200).any(|second| {
+            model.now_us += 1_000_000;
+            if second == 2 {
+                let server = &mut model.sockets[End::Server];
+                server.is_reset = true;
+                server.error = Some(if has_fin {
+                    Failure::Closed
+                } else {
+                    Failure::Aborted
+                });
+            }
+            for end in End::BOTH {
+                model.sockets[end].acknowledge();
+                model.sockets[end].has_event = true;
+                model.sockets[end].report(&mut ends[end]);
+            }
+            matches!(relay.advance(&mut ends, &mut model), Step::Done(_))
+        });
+        let client = &model.sockets[End::Client];
+        assert!(has_ended);
+        assert_eq!(
+            (client.received.len() == 100, client.got_fin),
+            (has_fin, has_fin)
+        );
+    }
+}

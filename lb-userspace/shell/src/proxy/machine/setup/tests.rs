@@ -19,6 +19,11 @@ struct Model {
     unread: usize,
     read: usize,
     closes_at: Option<u64>,
+    /// The bytes that the client sends in each tick, until it closes.
+    trickle: usize,
+    /// For so long after the server has accepted, other connections have all memory.
+    shortage_us: u64,
+    has_memory: bool,
     selected: Option<TargetId>,
     is_stale: bool,
     /// When the server answers, and whether it accepts.
@@ -55,7 +60,7 @@ impl Surroundings for Model {
         let length = self.unread.min(READ_AHEAD);
         (self.unread, self.read) = (self.unread - length, self.read + length);
         assert!(
-            self.read < 2 * READ_AHEAD || self.is_accepted,
+            self.read < 2 * READ_AHEAD || self.has_memory,
             "a waiting client uses too much memory"
         );
         Ok(match length {
@@ -71,7 +76,9 @@ impl Surroundings for Model {
     }
 
     fn reserve_memory(&mut self) -> bool {
-        true
+        self.has_memory =
+            self.is_accepted && self.now_us >= self.answer.unwrap().0 + self.shortage_us;
+        self.has_memory
     }
 
     fn take_header(&mut self) -> Result<bool, Reason> {
@@ -168,6 +175,9 @@ fn run(seed: u64) -> (Result<(), Reason>, Model) {
         closes_at: rng
             .choice([None, None, Some(0), Some(600_000), Some(2_000_000)])
             .unwrap(),
+        trickle: rng.choice([0, 0, 100]).unwrap(),
+        shortage_us: rng.choice([0, 0, 300_000, 60_000_000]).unwrap(),
+        has_memory: false,
         selected: None,
         is_stale: false,
         answer: None,
@@ -180,6 +190,15 @@ fn run(seed: u64) -> (Result<(), Reason>, Model) {
     ends[End::Client].is_readable = true;
     while model.now_us < 60_000_000 {
         let before = ends;
+        if model.trickle > 0 && model.closes_at.is_none_or(|time| time > model.now_us) {
+            model.unread += model.trickle;
+            ends[End::Client].is_readable = true;
+        }
+        let is_overdue = |(time, _)| model.now_us > time + EXAMINATION_US + 2 * TICK_US;
+        assert!(
+            !(model.is_accepted && model.answer.is_some_and(is_overdue)),
+            "seed {seed}: the request is withheld"
+        );
         ends[End::Client].has_fin |= model.has_fin();
         ends[End::Client].is_readable |= model.has_fin();
         ends[End::Server].is_writable |= model.answer.is_some_and(|(time, _)| time <= model.now_us);
@@ -204,6 +223,14 @@ fn in_any_order_of_events_only_a_patient_client_gets_a_server() {
     let mut results = Vec::new();
     for seed in 0..20_000 {
         let (result, model) = run(seed);
+        // Without memory, a FIN behind a long request cannot be found.
+        if result.is_ok()
+            && !model.has_fin()
+            && !model.has_memory
+            && (model.shortage_us > EXAMINATION_US || model.is_stale)
+        {
+            continue;
+        }
         let has_given_up = model
             .closes_at
             .is_some_and(|time| time > 0 && time <= model.now_us);
