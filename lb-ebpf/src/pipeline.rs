@@ -242,6 +242,15 @@ where
     {
         relay::<A, P>(packet, context);
     }
+    // The host's NAT may have given a connection of the proxy other ports. If not, the host answers as
+    // for any listening socket.
+    if firewall::is_obeyed()
+        && !has_only_segments::<P>()
+        && let Some(context) =
+            Maps::context::<A>().filter(|it| it.is_unknown() && !it.tag.is_detour())
+    {
+        context.verdict = Verdict::without_service(Reason::NotOurs);
+    }
     kernel::hide_value(usize::from(is_refusal), packet.length())
 }
 

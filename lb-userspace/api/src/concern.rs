@@ -233,7 +233,8 @@ fn silent_targets(service: &ServiceStatus) -> Option<Concern> {
         urgency: if names.len() == service.targets.len() { Urgency::Now } else { Urgency::Soon },
         what: format!("Clients of {} get no answer from {}, although the checks pass.", service.name, join_names(&names)),
         mend: "The server's firewall must admit the source address of these connections: with [peers], the VIP. \
-               A full listen queue has the same effect.".to_owned(),
+               A firewall on the way, such as the provider's, must let the replies reach the source ports in snat.ports, \
+            which by default are below 32768. A full listen queue has the same effect.".to_owned(),
     })
 }
 

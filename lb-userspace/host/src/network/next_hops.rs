@@ -9,6 +9,7 @@
 //! notification for a new path MTU.
 
 mod changes;
+mod gateways;
 mod host_only;
 mod link;
 mod moves;
@@ -23,6 +24,7 @@ use std::time::Duration;
 
 use changes::Change;
 pub use changes::NetlinkChanges;
+pub use gateways::{Way, find_gateways};
 use lb_common::tables::target::Hop;
 use lb_common::wire::addr::Mac;
 use lb_config::{Config, Mode, PoolName, Service};

@@ -15,7 +15,7 @@ use lb_common::wire::addr::Ipv6;
 use lb_host::network::conntrack::{self, Conntrack};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use tracing::debug;
+use tracing::warn;
 
 use crate::tables::canonical_socket_address;
 
@@ -41,7 +41,7 @@ impl ConntrackCleaner {
         let thread = thread::Builder::new().name("conntrack".to_owned());
         thread.spawn(move || {
             if let Err(error) = run(closed, &stopped) {
-                debug!(%error, "cannot remove closed connections from connection tracking");
+                warn!(%error, "cannot remove closed connections from connection tracking");
             }
         })?;
         Ok(Self { _stop: stop })
@@ -49,7 +49,7 @@ impl ConntrackCleaner {
 }
 
 fn run(mut closed: RingBuf<MapData>, stopped: &UnixStream) -> io::Result<()> {
-    let conntrack = Conntrack::open()?;
+    let (mut conntrack, mut has_failed) = (None, false);
     loop {
         let files = [stopped.as_fd(), closed.as_fd()];
         let mut files = files.map(|file| PollFd::new(file, PollFlags::POLLIN));
@@ -64,7 +64,16 @@ fn run(mut closed: RingBuf<MapData>, stopped: &UnixStream) -> io::Result<()> {
         }
         // A request would load the kernel's modules for connection tracking.
         if conntrack::is_in_use() {
-            conntrack.remove(&connections)?;
+            // After an error, the next batch gets a new socket.
+            let socket = conntrack.take().map_or_else(Conntrack::open, Ok);
+            match socket.and_then(|it| it.remove(&connections).map(|()| it)) {
+                Ok(socket) => conntrack = Some(socket),
+                Err(_) if has_failed => {}
+                Err(error) => {
+                    warn!(%error, "closed connections stay in connection tracking until they expire")
+                }
+            }
+            has_failed = conntrack.is_none();
             thread::sleep(PAUSE);
         } else {
             thread::sleep(IDLE_PAUSE);

@@ -34,7 +34,7 @@ impl KnownPeers {
         *self.macs.lock() = Arc::new(macs);
     }
 
-    pub(super) fn macs(&self) -> Arc<BTreeSet<Mac>> {
+    pub fn macs(&self) -> Arc<BTreeSet<Mac>> {
         Arc::clone(&self.macs.lock())
     }
 

@@ -35,6 +35,7 @@ use std::time::{Duration, Instant};
 
 pub use closed::ClosedFlows;
 pub use cpu_meter::Cost;
+use ipnet::IpNet;
 pub use known_peers::KnownPeers;
 use lb_api::UnconfirmedResets;
 use lb_common::tables::target::TargetId;
@@ -42,6 +43,7 @@ use lb_engine::queue;
 use lb_host::network::next_hops::Move;
 pub use list::{Connection, ConnectionFilter, ConnectionList, ConnectionState};
 pub use quiet::QuietFlows;
+use redirect::RoutedClients;
 pub use replica_probes::ReplicaProbes;
 pub use replication::{ConnectionReader, ConnectionWriter, Excluded, RejectedConnections, Reports};
 pub use resets::{FlowResets, Urgency};
@@ -115,6 +117,7 @@ enum Command {
         oneshot::Sender<io::Result<Vec<Connection>>>,
     ),
     Redirect(Move),
+    ListRouted(Vec<IpNet>, oneshot::Sender<io::Result<RoutedClients>>),
 }
 
 /// Controls the thread that sweeps and lists connections.
@@ -169,6 +172,16 @@ impl FlowSweeper {
         self.worker.send(Command::Redirect(change));
     }
 
+    /// Returns the clients outside of the host's own `networks`. The future does not keep the thread alive.
+    pub fn routed_clients(
+        &self,
+        networks: Vec<IpNet>,
+    ) -> oneshot::Receiver<io::Result<RoutedClients>> {
+        let (reply, answer) = oneshot::channel();
+        self.worker.send(Command::ListRouted(networks, reply));
+        answer
+    }
+
     /// Lists connections.
     ///
     /// # Errors
@@ -211,6 +224,9 @@ impl SweepWorker {
                     let _ = reply.send(self.reset_matching(&filter));
                     // Sweep at once, because the sweep starts the reset of both ends.
                     next_sweep = Instant::now();
+                }
+                Ok(Command::ListRouted(networks, reply)) => {
+                    let _ = reply.send(redirect::routed_clients(&self.table, &networks));
                 }
                 Ok(Command::Redirect(change)) => self.redirect(&change),
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -258,7 +274,7 @@ impl SweepWorker {
 
     fn redirect(&mut self, change: &Move) {
         match (redirect::redirect(&mut self.table, change), change) {
-            (Ok(0), _) => {}
+            (Ok(0), _) | (Ok(_), Move::Gateways(_)) => {}
             (Ok(connections), Move::Neighbour(moved)) => info!(
                 address = %moved.address,
                 connections,

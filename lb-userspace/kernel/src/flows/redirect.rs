@@ -2,12 +2,15 @@
 //! over or a client moves, this module updates this MAC address in open connections, so that
 //! replies also reach clients that send nothing. Likewise, it updates the index of a recreated NIC.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use lb_common::tables::flow::{Direction, Flow, FlowKey};
+use lb_common::tables::target::TargetId;
 use lb_common::wire::addr::Mac;
-use lb_host::network::next_hops::{Move, NeighbourMove};
+use lb_host::network::next_hops::{Move, NeighbourMove, Way};
 
 use super::table::{FamilyFlows, FlowMaps};
 use crate::tables::Family;
@@ -35,6 +38,13 @@ fn new_hop<A: Family>(change: &Move, key: &FlowKey<A>, flow: &Flow<A>) -> Option
         Move::Neighbour(moved) => {
             return affects(moved, key, flow).then_some((moved.nic, moved.to));
         }
+        Move::Gateways(gateways) => {
+            let (way, client) = (
+                (hop.ifindex, hop.destination),
+                flow.client_address(key).into(),
+            );
+            return Some((hop.ifindex, *gateways.get(&(way, client))?));
+        }
         Move::Nic { from, to } => (hop.ifindex == *from).then_some(*to),
         Move::Start(nics) if nics.iter().any(|&(index, _)| index == hop.ifindex) => None,
         Move::Start(nics) => nics
@@ -42,6 +52,44 @@ fn new_hop<A: Family>(change: &Move, key: &FlowKey<A>, flow: &Flow<A>) -> Option
             .find_map(|&(index, mac)| (mac == hop.source).then_some(index)),
     };
     Some((nic?, hop.destination))
+}
+
+/// Clients behind routers, each with a target that it uses, by the way of their replies.
+pub type RoutedClients = BTreeMap<Way, BTreeMap<IpAddr, TargetId>>;
+
+/// Each client needs a lookup of its route. The next search gets to the remaining ones.
+const CLIENTS_PER_WAY: usize = 2048;
+
+/// Returns the clients outside of the host's own `networks`.
+pub(super) fn routed_clients(table: &FlowMaps, networks: &[IpNet]) -> io::Result<RoutedClients> {
+    let mut clients = RoutedClients::new();
+    add_routed_clients(&table.v4, networks, &mut clients)?;
+    add_routed_clients(&table.v6, networks, &mut clients)?;
+    Ok(clients)
+}
+
+fn add_routed_clients<A: Family>(
+    flows: &FamilyFlows<A>,
+    networks: &[IpNet],
+    found: &mut RoutedClients,
+) -> io::Result<()> {
+    let mut walk = flows.walk();
+    while let Some(entries) = walk.next_slice()? {
+        for (key, flow) in entries.iter() {
+            let client: IpAddr = flow.client_address(key).into();
+            if flow.direction() == Direction::Reply
+                && !networks.iter().any(|it| it.contains(&client))
+            {
+                let clients = found
+                    .entry((flow.hop.ifindex, flow.hop.destination))
+                    .or_default();
+                if clients.len() < CLIENTS_PER_WAY {
+                    clients.insert(client, flow.target());
+                }
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Updates the next hop of open connections. Returns the number of updated flows.

@@ -168,7 +168,7 @@ impl ConnectionReader {
 /// Selects the connections that the other balancer needs.
 struct Reporter<'a> {
     generations: Generations<'a>,
-    interfaces: &'a [Interface],
+    interfaces: Vec<Interface>,
     excluded: Excluded<'a>,
     peer_macs: Arc<BTreeSet<Mac>>,
     now: Tick,
@@ -176,9 +176,11 @@ struct Reporter<'a> {
 
 impl<'a> Reporter<'a> {
     fn new(reader: &'a ConnectionReader, excluded: Excluded<'a>) -> Self {
+        let mut interfaces = reader.interfaces.clone();
+        interfaces.iter_mut().for_each(Interface::follow);
         Self {
             generations: Generations::of(&reader.table.generations),
-            interfaces: &reader.interfaces,
+            interfaces,
             peer_macs: reader.peers.macs(),
             excluded,
             now: clock::now(),
@@ -403,6 +405,7 @@ impl ConnectionWriter {
     /// # Errors
     /// The system call fails.
     pub fn update_addresses(&mut self) -> io::Result<()> {
+        self.interfaces.iter_mut().for_each(Interface::follow);
         let addresses: Vec<_> = getifaddrs()?.collect();
         let mac_of = |interface: &Interface| {
             let mut addresses = addresses.iter();

@@ -32,6 +32,7 @@ use tokio::sync::watch;
 use tracing::{debug, error, warn};
 
 use crate::agent::data_paths::Surroundings;
+use crate::agent::gateways::follow_gateways;
 use crate::agent::run::{RunError, io_error};
 use crate::agent::sweeps::{UsageMonitor, report_sweeps};
 use crate::operator::connection_log::LogMaps;
@@ -137,10 +138,10 @@ impl KernelPath {
             .map_err(io_error("start the thread that closes quiet connections"))?;
         let flow_sweeper = {
             let usage = UsageMonitor::open(&datapath, history.clone())?;
-            let others = (SocketTable::open(&datapath)?, proxy);
+            let others = (SocketTable::open(&datapath)?, proxy.clone());
             let on_sweep = report_sweeps(Arc::clone(&last_sweep), events.clone(), usage, others);
             let table = FlowMaps::open(&datapath)?;
-            let resets = FlowResets::start(table, frame_socket, known_peers, retries);
+            let resets = FlowResets::start(table, frame_socket, Arc::clone(&known_peers), retries);
             let resets = resets.map_err(io_error("start the thread that resets connections"))?;
             let (table, timeouts) = (FlowMaps::open(&datapath)?, flow_timeouts(config, installed));
             let adopted = installed.targets.keys().copied().collect();
@@ -149,6 +150,12 @@ impl KernelPath {
         };
         let flow_sweeper = Arc::new(flow_sweeper);
         let weak_sweeper = Arc::downgrade(&flow_sweeper);
+        tokio::spawn(follow_gateways(
+            weak_sweeper.clone(),
+            nics.clone(),
+            known_peers,
+            proxy,
+        ));
         let socket_resets =
             SocketResets::start(SocketTable::open(&datapath)?, datapath.cgroup.is_some());
         let socket_resets = socket_resets.map_err(io_error(

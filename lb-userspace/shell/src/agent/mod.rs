@@ -14,6 +14,7 @@ mod config_watcher;
 pub mod container;
 mod data_paths;
 pub mod detach;
+mod gateways;
 pub mod haproxy_file;
 pub mod host_network;
 mod kernel_path;

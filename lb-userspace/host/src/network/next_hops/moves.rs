@@ -1,6 +1,7 @@
 //! Detects neighbours with a new MAC address, such as a gateway that failed over or a virtual
 //! machine that moved.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -19,6 +20,8 @@ const LAST_MACS_MAX: usize = 1 << 14;
 pub enum Move {
     /// See [`NeighbourMove`].
     Neighbour(NeighbourMove),
+    /// The result of [`find_gateways`](super::find_gateways).
+    Gateways(BTreeMap<(super::Way, IpAddr), Mac>),
     /// A NIC was created again, as a bond, bridge or VLAN is by a restart of the network.
     Nic {
         /// Its previous index.

@@ -135,7 +135,7 @@ pub const fn is_routable(address: IpAddr) -> bool {
 
 /// Asks the kernel for the route to `server`: for packets from `source`, and with the routing table
 /// of the VRF with this index.
-async fn query_route(
+pub(super) async fn query_route(
     handle: &Handle,
     server: IpAddr,
     source: Option<IpAddr>,
