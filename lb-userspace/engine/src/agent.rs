@@ -7,7 +7,6 @@
 
 mod checks;
 mod close_rules;
-mod detours;
 pub(crate) mod drain_policy;
 mod draining;
 mod explain;
@@ -19,6 +18,7 @@ mod links;
 mod lookups;
 mod member_lists;
 pub mod outlook;
+mod paths;
 mod pauses;
 pub mod rebalance_plan;
 mod reload;
@@ -129,8 +129,7 @@ pub struct Agent {
     /// Pools with first checks in the current batch of events.
     undecided: BTreeSet<PoolName>,
     stalls: Stalls,
-    /// The addresses of [`Event::Detoured`], and since when.
-    detours: BTreeMap<IpAddr, Instant>,
+    paths: paths::Paths,
     first_servers: FirstServers,
     silences: silence::Silences,
     /// The clusters of targets whose servers have left a pool without roles.
@@ -197,7 +196,7 @@ impl Agent {
             started: now,
             undecided: BTreeSet::new(),
             stalls: Stalls::new(now),
-            detours: BTreeMap::new(),
+            paths: paths::Paths::default(),
             first_servers: FirstServers::default(),
             silences: BTreeMap::new(),
             former_clusters: BTreeMap::new(),
@@ -260,12 +259,17 @@ impl Agent {
                 report,
             } => self.record_check(now, &pool, &server, report),
             Event::RouteChanged { server, route } => {
-                self.detours.remove(&server);
+                self.set_detour(now, server, false);
                 self.set_route(server, route);
                 Vec::new()
             }
-            Event::Detoured { server } => {
-                self.detours.insert(server, now);
+            Event::HostRules { rules } => {
+                self.set_host_rules(rules);
+                Vec::new()
+            }
+            Event::Detoured { server, why } => {
+                self.set_detour(now, server, true);
+                self.set_route(server, Err(why));
                 Vec::new()
             }
             Event::LinksChanged { down } => {
@@ -347,14 +351,6 @@ impl Agent {
     /// Returns the next hop to a server address, if there is a route to it.
     pub(crate) fn next_hop(&self, server: IpAddr) -> Option<&NextHop> {
         self.routes.get(&server)?.as_ref().ok()
-    }
-
-    /// Returns the next hop from a service to a server address, if there is a route to it.
-    pub(crate) fn next_hop_of(&self, service: &Service, server: IpAddr) -> Option<&NextHop> {
-        match service.mode {
-            Mode::Proxy => Some(&NextHop::PROXY),
-            _ => self.next_hop(server),
-        }
     }
 
     /// Returns why there is no route to a server address.
@@ -442,8 +438,7 @@ impl Agent {
                 let (_, found) =
                     known.unwrap_or_else(|| (target.service, self.service_by_id(target.service)));
                 last = Some((target.service, found));
-                let (service, pool) =
-                    found.filter(|(service, _)| self.has_mode_of(service, target))?;
+                let (service, pool) = found?;
                 let member = pool.member_of_target(service, target.server)?;
                 Some((id, &service.name, &member.server.name))
             })
@@ -511,7 +506,7 @@ impl Agent {
             pools.flat_map(|name| self.update_pool(name, |pool| pool.expire(now, &stalls)));
         let mut actions: Vec<Action> = actions.collect();
         self.end_pauses(now);
-        self.find_detoured_services();
+        self.confirm_detours();
         self.tables_outdated |= self.close_rules.is_postponed;
         self.request_member_lists(now, &mut actions);
         self.start_lookups(now, &mut actions);
@@ -585,7 +580,7 @@ impl Agent {
     /// and the result is empty.
     fn table_change(&mut self, actions: &mut Vec<Action>) -> TableChange {
         let specs = self.changed_specs();
-        let unused = self.unused_targets();
+        let unused = self.unused_targets(&specs);
         let mut installed_services = self.installed.services.keys();
         let has_removed_service =
             installed_services.any(|listen| !self.listeners.contains_key(listen));
@@ -696,11 +691,20 @@ impl Agent {
 
     /// Returns the targets that are no longer configured and have no connections, so their IDs are
     /// free.
-    fn unused_targets(&self) -> BTreeSet<TargetId> {
+    fn unused_targets(&self, specs: &[ServiceSpec]) -> BTreeSet<TargetId> {
         let installed = |id: &TargetId| self.installed.targets.contains_key(id);
         let free = self.draining.free_ids().filter(installed);
-        let mut unused: BTreeSet<TargetId> =
-            free.filter(|&id| self.target_names(id).is_none()).collect();
+        // A service with a new spec may return to its former mode.
+        let changes = |id| {
+            specs
+                .iter()
+                .any(|it| it.listen == self.installed.targets[&id].listen)
+        };
+        let mut unused: BTreeSet<TargetId> = free
+            .filter(|&id| {
+                self.target_names(id).is_none() || self.has_former_mode(id) && !changes(id)
+            })
+            .collect();
         if !unused.is_empty() {
             let serving = self.serving();
             unused.retain(|id| !serving.contains(id));
@@ -713,14 +717,9 @@ impl Agent {
         self.serving.values().flatten().copied().collect()
     }
 
-    /// Returns the service of a target and its pool. Returns `None` if the service was removed, or
-    /// now reaches this server in another mode.
+    /// Returns the service of a target and its pool, unless the service was removed.
     pub(crate) fn service_of_target(&self, target: &TargetEntry) -> Option<(&Service, &Pool)> {
-        let service_and_pool = self.service_by_id(target.service);
-        // No operator has asked for the proxy, so it is no reason to end connections.
-        service_and_pool.filter(|(service, _)| {
-            self.has_mode_of(service, target) || self.config.detoured.contains(&service.name)
-        })
+        self.service_by_id(target.service)
     }
 
     /// Returns the configured service with this ID and its pool.
@@ -731,15 +730,21 @@ impl Agent {
         Some((service, self.pools.get(&service.pool)?))
     }
 
-    /// Returns true if the service currently reaches the server in the mode of this target.
-    pub(crate) fn has_mode_of(&self, service: &Service, target: &TargetEntry) -> bool {
-        let mode = match self.next_hop_of(service, target.server.ip()) {
-            Some(next_hop) => next_hop.mode(service.mode),
-            // Without a route, a server on this host stays in `local` mode.
-            None if target.mode == Mode::Local => Mode::Local,
-            None => service.mode,
+    /// Returns true for a target that only has open connections, because new ones reach its server in
+    /// another mode.
+    pub fn has_former_mode(&self, id: TargetId) -> bool {
+        let is_former = || {
+            let target = self.installed.targets.get(&id)?;
+            let spec = self.specs.get(&target.listen)?;
+            let mode = match self.next_hop(target.server.ip()) {
+                Some(next_hop) => next_hop.mode(spec.mode),
+                // Without a route, a server on this host stays in `local` mode.
+                None if target.mode == Mode::Local => Mode::Local,
+                None => spec.mode,
+            };
+            Some(mode != target.mode)
         };
-        mode == target.mode
+        is_former() == Some(true)
     }
 
     /// Returns the state of a service.

@@ -2,11 +2,14 @@
 //!
 //! Events are facts that the `shell` has observed, not commands.
 
+mod host_rule;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub use host_rule::{HostRule, RuleEnd, RuleKind};
 pub use lb_api::Role;
 use lb_api::{CheckCause, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
 use lb_common::tables::target::{Hop, TargetId};
@@ -36,11 +39,17 @@ pub enum Event {
         /// How packets reach the address, or why they cannot.
         route: Result<NextHop, String>,
     },
-    /// Follows a [`Self::RouteChanged`] without a route, if the host has one through an interface without
-    /// the kernel program.
+    /// The route to a server uses an interface without the kernel program.
     Detoured {
-        /// Address of one or more servers.
+        /// The server's address.
         server: IpAddr,
+        /// The explanation for the operator.
+        why: String,
+    },
+    /// The host's rules that the kernel path would bypass have changed.
+    HostRules {
+        /// All of them.
+        rules: Vec<HostRule>,
     },
     /// Network interfaces of this host went down or came up again.
     LinksChanged {

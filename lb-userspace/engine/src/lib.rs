@@ -53,8 +53,8 @@ pub use agent::replication::{Refusal, TargetDescription};
 pub use agent::status::Summary;
 pub use balancer::Balancer;
 pub use event::{
-    Answer, CheckReport, ClientFailure, Event, Identity, LookupFailure, NextHop, Outcome, Role,
-    RoleReport, SentinelLeader, WatchReport,
+    Answer, CheckReport, ClientFailure, Event, HostRule, Identity, LookupFailure, NextHop, Outcome,
+    Role, RoleReport, RuleEnd, RuleKind, SentinelLeader, WatchReport,
 };
 pub use lb_config::AdminState;
 pub use record::Testimony;

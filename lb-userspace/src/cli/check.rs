@@ -8,7 +8,9 @@ use lb_api::{ReloadResponse, Status, path};
 use lb_checks::credentials;
 use lb_config::text::printable;
 use lb_config::{Config, LoadError, Problem, explain_io_error};
-use lb_host::network::host_checks::{predict_concerns, predict_hook_concern};
+use lb_host::network::host_checks::{
+    predict_concerns, predict_hook_concern, predict_source_concern,
+};
 use lb_host::network::nics::Nics;
 use lb_host::process::log;
 use lb_import::Warning;
@@ -235,6 +237,7 @@ fn check(
         let mut concerns =
             predict_concerns(&config.clone().expand_wildcards(&addresses), &nics, &own);
         concerns.extend(runtime.block_on(predict_hook_concern(&config, &nics)));
+        concerns.extend(runtime.block_on(predict_source_concern(&config, &nics)));
         let texts = concerns.iter().map(|it| format!("{} {}", it.what, it.mend));
         warnings.extend(texts.map(Finding::without_position));
     } else {

@@ -23,7 +23,6 @@ pub struct Config {
     pub has_default_interfaces: bool,
     /// The services whose mode the agent has changed from `nat` to `proxy`.
     #[serde(skip)]
-    pub detoured: std::collections::BTreeSet<ServiceName>,
     /// The processes on this host that are balanced in `connect()`.
     #[serde(serialize_with = "print::cgroup")]
     pub cgroup: LocalClients,
@@ -80,6 +79,12 @@ impl Config {
     /// Returns true if `service` also has clients behind interfaces without the kernel program.
     pub fn serves_other_interfaces(&self, service: &Service) -> bool {
         service.mode == Mode::Proxy || self.has_default_interfaces && self.has_fallback(service)
+    }
+
+    /// Returns true if the proxy may take all new connections of a service of the kernel path. It would
+    /// accept them on any interface.
+    pub fn may_take_proxy(&self, service: &Service) -> bool {
+        service.mode == Mode::Nat && self.serves_other_interfaces(service)
     }
 
     /// Returns a message for each pool whose clients go to the port of its cluster manager, such as

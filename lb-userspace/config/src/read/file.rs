@@ -250,7 +250,6 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     Some(Config {
         interfaces,
         has_default_interfaces: false,
-        detoured: [].into(),
         cgroup: parsed.cgroup.clone(),
         hook: hook.unwrap_or_default(),
         firewall,

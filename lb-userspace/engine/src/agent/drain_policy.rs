@@ -45,6 +45,7 @@ impl Agent {
             (_, Some(Usability::Down)) => ResetCause::ServerDown,
             (DrainPolicy::Keep | DrainPolicy::Move { .. }, _) => ResetCause::Drained,
             (_, Some(Usability::Maint)) => ResetCause::Maintenance,
+            _ if fate.row == Row::Drained => ResetCause::Drained,
             _ if self.needs_leader(id) => ResetCause::LostLead,
             _ => ResetCause::LostRole,
         }
@@ -67,6 +68,9 @@ impl Agent {
             let time = record.map_or(Service::DRAIN_TIMEOUT, |record| record.drain_timeout);
             return Fate::new(Row::Drained, DrainPolicy::Drain(Deadline::after(time)));
         };
+        if self.has_lost_path(service, target) {
+            return Fate::new(Row::Drained, DrainPolicy::Reset);
+        }
         let mut servers = pool.members.iter().map(|member| member.server.address);
         let removed = Situation {
             deadline: Some(Deadline::after(service.drain_timeout)),
@@ -74,14 +78,6 @@ impl Agent {
         };
         let has_successor = self.has_good_target(service, pool);
         let mut it = match servers.position(|it| service.server_address(it) == target.server) {
-            // After a change of the mode, the service still exists, and its leader can change.
-            Some(index) if self.service_of_target(target).is_none() => Situation {
-                has_lost: !pool.is_starting()
-                    && self
-                        .situation(id, service, pool, index, has_successor)
-                        .has_lost,
-                ..removed
-            },
             Some(index) => self.situation(id, service, pool, index, has_successor),
             None => {
                 let clusters = self
@@ -188,9 +184,14 @@ impl Agent {
         let (member, candidate) = (&pool.members[index], &candidates[index]);
         let is_usable =
             route::select_servers(service.route, candidates).contains(&candidate.server);
-        let serving = self.serving.get(&service.listen);
-        let is_replaced =
-            service.algorithm == Algorithm::First && serving.is_some_and(|ids| !ids.is_empty());
+        // The same server may get the new connections on another path.
+        let mut servers = self
+            .specs
+            .get(&service.listen)
+            .into_iter()
+            .flat_map(|spec| &spec.servers);
+        let is_replaced = service.algorithm == Algorithm::First
+            && servers.any(|it| it.usable && it.server != service.server_address(candidate.server));
         // Only another balancer or a previous agent can have seen it fail.
         let is_faultless = service.on_change == ConnectionAction::Move
             && self.is_replaced_without_fault(service, id, member);

@@ -243,7 +243,9 @@ fn explain_service(
     }
     let reason = why_unused(service, !serving.is_empty(), (member, candidate));
     let unreachable = match agent.why_unreachable(candidate.server.ip()) {
-        Some(why) if service.mode != lb_config::Mode::Proxy => format!("; unreachable: {why}"),
+        Some(why) if !agent.reaches(service, candidate.server.ip()) => {
+            format!("; unreachable: {why}")
+        }
         _ => String::new(),
     };
     format!("gets no new connections: {reason}{unreachable}")

@@ -49,6 +49,7 @@ impl BeforeEvent {
             }
             Event::RouteChanged { .. }
             | Event::Detoured { .. }
+            | Event::HostRules { .. }
             | Event::LinksChanged { .. }
             | Event::ConnectionsCounted { .. }
             | Event::Established { .. }

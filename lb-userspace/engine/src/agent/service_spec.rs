@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use lb_config::{Algorithm, LocalPath, Mode, QueueWhen, RejectAction, Service, slot_count};
 
 use crate::agent::Agent;
+use crate::event::NextHop;
 use crate::pool::Pool;
 use crate::pool::route::{self, RouteCandidate};
 use crate::tables::desired::{ServerSpec, ServiceSpec};
@@ -16,7 +17,7 @@ impl Agent {
     /// Returns the servers of the service to which there is a route.
     pub(super) fn candidates(&self, service: &Service, pool: &Pool) -> Vec<RouteCandidate> {
         let mut candidates = pool.candidates_with(|member| member.passes_test_of(service));
-        candidates.retain(|candidate| self.next_hop_of(service, candidate.server.ip()).is_some());
+        candidates.retain(|candidate| self.reaches(service, candidate.server.ip()));
         candidates
     }
 
@@ -34,6 +35,11 @@ impl Agent {
                 .into_iter()
                 .collect(),
         };
+        let mode = self.select_mode(service, pool, &usable);
+        let next_hop = |server| match mode {
+            Mode::Proxy => Some(NextHop::PROXY),
+            _ => self.next_hop(server).copied(),
+        };
         let pool_config = self.config.pools.get(&service.pool)?;
         let weight_steps = slot_count::weight_steps(pool_config);
         let reachable = pool.members.iter().filter_map(|member| {
@@ -43,7 +49,7 @@ impl Agent {
                 / 100;
             Some(ServerSpec {
                 server: service.server_address(server.address),
-                next_hop: *self.next_hop_of(service, server.address.ip())?,
+                next_hop: next_hop(server.address.ip())?,
                 // A weight of 0 is only valid for unusable servers.
                 weight: weight.max(1),
                 max_connections: member.max_connections(),
@@ -75,10 +81,10 @@ impl Agent {
                 retries: service.retries,
                 source: service.source,
                 rules: service.default_access(),
-                is_proxied: service.mode == Mode::Proxy,
+                is_proxied: mode == Mode::Proxy,
                 proxies_local_clients: service.local_clients == LocalPath::Proxy,
             },
-            mode: service.mode,
+            mode,
             send_proxy: pool_config.send_proxy,
             rules: service.rules.clone(),
             half_length: slot_count::slots_per_table(service.route, service.algorithm, pool_config),

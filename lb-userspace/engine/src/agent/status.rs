@@ -166,7 +166,7 @@ impl Agent {
         let mut targets: Vec<TargetStatus> = installed
             .filter_map(|(id, target)| {
                 let member = pool?.member_of_target(service, target.server)?;
-                self.has_mode_of(service, target).then(|| TargetStatus {
+                Some(TargetStatus {
                     is_silent: self.is_silent(id),
                     id: id.0,
                     server: member.server.name.clone(),
@@ -181,7 +181,7 @@ impl Agent {
             listen: service.listen,
             route: service.route,
             algorithm: service.algorithm,
-            mode: service.mode,
+            mode: self.present_mode(service),
             pool: service.pool.clone(),
             state: self.service_state(service),
             resumes_in_ms: service
@@ -279,7 +279,7 @@ impl Agent {
             let address = member.server.address.ip();
             status.unreachable = self
                 .why_unreachable(address)
-                .filter(|_| self.needs_routes(&pool.name))
+                .filter(|_| self.lacks_path(&pool.name, address))
                 .cloned();
             status.why = explainer.explain(index, member);
             status

@@ -22,11 +22,6 @@ impl Balancer {
                 self.layers.members.reject(pool.clone(), members);
                 format!("pool {pool}: cannot use its new members: {blocked}")
             }
-            Discovered::Detour(service) => {
-                // It is not tried again.
-                self.layers.detoured.insert(service.clone());
-                format!("service {service}: the proxy cannot take it over: {blocked}")
-            }
             _ => format!("cannot use the new addresses of host names: {blocked}"),
         };
         self.report(Report::Unusable(text));
@@ -46,18 +41,12 @@ impl Balancer {
                     .overrides
                     .follow_renames(&layers.renames_since(&self.layers));
             }
-            Discovered::Detour(service) => {
-                if !layers.detoured.insert(service.clone()) {
-                    return Ok(());
-                }
-            }
             Discovered::Pods(pods) if *pods == layers.pods => return Ok(()),
             Discovered::Pods(pods) => layers.pods.clone_from(pods),
         }
         let mut reports = match found {
             // An override waits for its server if DNS lacks the address for a while.
             Discovered::Addresses(_) => Vec::new(),
-            Discovered::Detour(service) => vec![Report::Detour(service.clone()).into()],
             _ => report_dropped(layers.remove_invalid_overrides()),
         };
         let config = self.validate(&layers, clock)?;
@@ -142,7 +131,7 @@ fn describe(found: &Discovered, old: &Config, new: &Config) -> Vec<Notice> {
             let members = members.into_iter().map(name_in_status).collect();
             vec![Notice::Members { pool, members }]
         }
-        Discovered::Detour(_) => Vec::new(),
+
         Discovered::Pods(_) => {
             let pools = new.pools.values().filter(|pool| pool.kubernetes.is_some());
             let notices = pools.filter_map(|pool| {

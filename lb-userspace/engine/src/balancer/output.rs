@@ -50,8 +50,6 @@ pub enum Report {
     Unusable(String),
     /// A service on all addresses does not get all addresses of the host.
     OmittedAddresses,
-    /// The proxy has taken over this service, because only it reaches a server.
-    Detour(lb_config::ServiceName),
     /// A file cannot be saved because of this error.
     Unsaved(StateFile, String),
     /// A pause or an override has ended, but is still in its file because of this error.

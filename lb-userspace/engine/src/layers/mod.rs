@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use lb_config::{
-    Clock, Config, KnownPods, KubernetesService, Member, Mode, Overrides, Pauses, Pod, PoolName,
-    Renames, ResolvedHosts, ServerKey, ServiceName,
+    Clock, Config, KnownPods, KubernetesService, Member, Overrides, Pauses, Pod, PoolName, Renames,
+    ResolvedHosts, ServerKey,
 };
 use members::MemberCache;
 pub use network::HostNetwork;
@@ -31,8 +31,6 @@ pub(crate) struct Layers {
     pub(crate) pauses: Pauses,
     /// The NICs and addresses of this host.
     pub(crate) network: HostNetwork,
-    /// The services that the proxy has taken over, until the agent ends.
-    pub(crate) detoured: BTreeSet<ServiceName>,
 }
 
 /// New servers from one of the sources of discovery.
@@ -45,8 +43,6 @@ pub(crate) enum Discovered {
     Members(PoolName, Vec<Member>),
     /// The pods of all Services.
     Pods(KnownPods),
-    /// This service needs a server that only the proxy reaches.
-    Detour(ServiceName),
 }
 
 /// What is known about a Service of Kubernetes.
@@ -71,7 +67,6 @@ impl Layers {
             overrides: Overrides::default(),
             pauses: Pauses::default(),
             network: HostNetwork::default(),
-            detoured: BTreeSet::new(),
         }
     }
 
@@ -95,23 +90,7 @@ impl Layers {
     pub(crate) fn effective(&self, clock: Clock) -> Config {
         let mut config = self.overrides.apply(&self.without_overrides(), clock);
         self.pauses.apply_to(&mut config, clock);
-        let mut config = self.network.apply_to(config);
-        let detoured = config.services.values().filter(|service| {
-            !self.detoured.is_empty()
-                && service.mode == Mode::Nat
-                && self.detoured.contains(&service.name.without_address())
-                && config.serves_other_interfaces(service)
-        });
-        let detoured = BTreeSet::from_iter(detoured.map(|service| service.name.clone()));
-        for service in config
-            .services
-            .values_mut()
-            .filter(|it| detoured.contains(&it.name))
-        {
-            service.mode = Mode::Proxy;
-        }
-        config.detoured = detoured;
-        config
+        self.network.apply_to(config)
     }
 
     /// Returns the servers that had another name in `old`.

@@ -121,7 +121,6 @@ pub fn config(services: &[Service]) -> Config {
     Config {
         haproxy_socket: Default::default(),
         has_default_interfaces: false,
-        detoured: [].into(),
         interfaces: vec!["eth0".into()],
         cgroup: LocalClients::default(),
         hook: Hook::XdpNative,

@@ -45,6 +45,20 @@ pub async fn select(config: &Config, nics: &Nics) -> Vec<String> {
     names.filter(|name| seen.insert(name.clone())).collect()
 }
 
+/// Returns true if one of the `servers` is behind another NIC than `vip`.
+pub async fn are_apart(vip: IpAddr, servers: &[IpAddr], nics: &Nics) -> bool {
+    let own = nic_for(vip, nics).await;
+    for &server in servers {
+        if own
+            .zip(nic_for(server, nics).await)
+            .is_some_and(|(a, b)| a.name != b.name)
+        {
+            return true;
+        }
+    }
+    false
+}
+
 /// Returns the NIC that has `address`, or that leads to it.
 async fn nic_for(address: IpAddr, nics: &Nics) -> Option<&Nic> {
     let has_address = |nic: &&Nic| nic.addresses.iter().any(|net| net.addr() == address);

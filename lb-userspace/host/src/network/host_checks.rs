@@ -1,9 +1,12 @@
 //! Finds settings of this host that affect clients, although lb and the servers work.
 
 mod firewall;
+mod ipsec;
 mod lro;
 mod missed_clients;
 mod other_nics;
+mod packet_rules;
+mod rules;
 mod shadowed_ports;
 mod source_ports;
 
@@ -17,6 +20,7 @@ use lb_api::{Concern, Urgency};
 use lb_config::{Config, Firewall, Hook, Mode};
 pub use missed_clients::{MissedClients, describe_fix};
 use parking_lot::Mutex;
+pub use rules::watch_rules;
 use source_ports::ReservedPorts;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
@@ -106,6 +110,7 @@ pub fn predict_concerns(config: &Config, nics: &Nics, own: &[SocketAddr]) -> Vec
     let mut concerns = Vec::from_iter(shadowed_ports::check(nics, &settings));
     concerns.extend(shadowed_ports::predict_conflict(config, own));
     concerns.extend(is_bypassed.then(firewall_concern));
+    concerns.extend(rules::predict(config, nics));
     concerns
 }
 
@@ -126,6 +131,26 @@ pub async fn predict_hook_concern(config: &Config, nics: &Nics) -> Option<Concer
         ),
         mend: format!("{LINK_WARNING}."),
     })
+}
+
+/// Returns a warning if the servers would have to answer to a VIP in another network of this host.
+pub async fn predict_source_concern(config: &Config, nics: &Nics) -> Option<Concern> {
+    let services = config.services.values().filter(|it| it.mode == Mode::Nat);
+    for (service, vip) in services.filter_map(|it| Some((it, it.vip()?))) {
+        let servers = config.pools.get(&service.pool)?.servers.iter();
+        let servers = Vec::from_iter(servers.map(|server| server.address.ip()));
+        if config.snat.addresses.contains(&vip)
+            && default_interfaces::are_apart(vip, &servers, nics).await
+        {
+            return Some(Concern {
+                urgency: Urgency::Soon,
+                what: format!("The servers of {} must answer to {vip}, but are behind another interface.", service.name),
+                mend: "Unless they have a route to it, set `snat.address` to a free address in their network, \
+                       and run `lb init --keepalived` again; or set `mode = \"proxy\"`.".to_owned(),
+            });
+        }
+    }
+    None
 }
 
 /// The results of the checks.

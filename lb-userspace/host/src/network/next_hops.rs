@@ -366,10 +366,11 @@ impl NextHopWatcher {
             }
             self.next_hops.insert(server, route.clone());
             self.reported.insert(server);
-            let sent = events.send(Event::RouteChanged { server, route }).await;
-            if sent.is_err()
-                || is_detoured && events.send(Event::Detoured { server }).await.is_err()
-            {
+            let event = match route {
+                Err(why) if is_detoured => Event::Detoured { server, why },
+                route => Event::RouteChanged { server, route },
+            };
+            if events.send(event).await.is_err() {
                 break;
             }
         }

@@ -47,7 +47,11 @@ impl BlockedClients {
         let last = last.filter(|last| last.time.elapsed() < MESSAGE_TIME)?;
         let Blocked { client, listen, .. } = last;
         // The kernel program cannot tell a SYN that is blocked from one that is only late.
-        if detours.and_then(|detours| detours.of(client, listen)) == Some(Detour::DELAYED) {
+        let is_served = |it: &Detours| {
+            it.of(client, listen)
+                .is_some_and(|detour| detour == Detour::DELAYED || it.has_served(detour))
+        };
+        if detours.is_some_and(is_served) {
             return None;
         }
         let (client, address, port) = (client.ip(), listen.ip(), listen.port());

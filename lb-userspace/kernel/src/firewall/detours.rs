@@ -45,6 +45,11 @@ impl Detours {
         (syn.stage == Stage::PROXIED).then_some(syn.detour)
     }
 
+    /// Returns true if the proxy has accepted a connection for this reason.
+    pub(super) fn has_served(&self, detour: Detour) -> bool {
+        self.counts.lock().contains_key(&detour)
+    }
+
     /// Counts a connection that the proxy has accepted.
     pub fn count(&self, client: SocketAddr, listen: SocketAddr) {
         let detour = self.of(client, listen).unwrap_or(Detour::NONE);
@@ -60,7 +65,7 @@ impl Detours {
                 Detour::REDIRECTED => "redirected by a NAT rule of the host",
                 Detour::OTHER_NIC => "from an interface without the kernel program",
                 Detour::LOCAL => "from this host",
-                Detour::NULL_ROUTE => "from a network with a null route",
+                Detour::NULL_ROUTE => "from a network with an IPsec policy, a rule that changes packets, or a null route",
                 _ => "for an unknown reason",
             };
             format!("{count} {reason}")

@@ -1,6 +1,6 @@
 //! Tells the filter of the listeners where the proxy steps in, and which clients have a null route.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use aya::maps::lpm_trie::{Key, LpmTrie};
@@ -25,6 +25,7 @@ use crate::tables::mapped_address;
 pub struct Gate {
     fallbacks: Mutex<Mirror<Listener<Ipv6>, u8>>,
     nic_detours: Arc<Mutex<NicDetours>>,
+    null_routes: Arc<Mutex<NullRoutes>>,
     nics: NicUpdates,
     _task: JoinSet<()>,
 }
@@ -43,10 +44,12 @@ impl Gate {
         if !datapath.obeys_firewall() {
             return Ok(None);
         }
-        let mut null_routes = NullRoutes {
+        let null_routes = Arc::new(Mutex::new(NullRoutes {
             map: datapath.reopen_typed_map("NULL_ROUTES")?,
             content: BTreeMap::new(),
-        };
+            routes: routes.clone(),
+            proxied: BTreeSet::new(),
+        }));
         let nic_detours = Arc::new(Mutex::new(NicDetours {
             map: Mirror::open(datapath, "NIC_DETOURS")?,
             interfaces: config.interfaces.clone(),
@@ -56,6 +59,7 @@ impl Gate {
         let mut gate = Self {
             fallbacks: Mutex::new(Mirror::open(datapath, "FALLBACKS")?),
             nic_detours: Arc::clone(&nic_detours),
+            null_routes: Arc::clone(&null_routes),
             nics: nics.clone(),
             _task: JoinSet::new(),
         };
@@ -65,13 +69,22 @@ impl Gate {
                 tokio::select! {
                     Ok(()) = nics.changed() => nic_detours.lock().update(&nics.borrow()),
                     Ok(()) = routes.changed() => {
-                        log_failure("NULL_ROUTES", null_routes.replace(&routes.borrow().null));
+                        log_failure("NULL_ROUTES", null_routes.lock().update());
                     }
                     else => return,
                 }
             }
         });
         Ok(Some(gate))
+    }
+
+    /// Leaves the clients in these networks to the host's TCP, like those with a null route.
+    pub fn set_proxied_networks(&self, networks: BTreeSet<IpNet>) {
+        let mut null_routes = self.null_routes.lock();
+        if null_routes.proxied != networks {
+            null_routes.proxied = networks;
+            log_failure("NULL_ROUTES", null_routes.update());
+        }
     }
 
     /// Applies a configuration.
@@ -124,10 +137,15 @@ impl NicDetours {
 struct NullRoutes {
     map: LpmTrie<MapData, [u32; 4], u8>,
     content: BTreeMap<IpNet, bool>,
+    routes: RouteUpdates,
+    proxied: BTreeSet<IpNet>,
 }
 
 impl NullRoutes {
-    fn replace(&mut self, wanted: &BTreeMap<IpNet, bool>) -> Result<(), MapError> {
+    fn update(&mut self) -> Result<(), MapError> {
+        let mut wanted = self.routes.borrow().null.clone();
+        wanted.retain(|route, _| !self.proxied.iter().any(|it| it.contains(route)));
+        wanted.extend(self.proxied.iter().map(|it| (it.trunc(), true)));
         let key = |network: IpNet| {
             let bits = 128 - network.max_prefix_len() + network.prefix_len();
             Key::new(bits.into(), mapped_address(network.addr()).0)

@@ -298,12 +298,21 @@ impl DataPaths {
         });
         let causes = reset_targets.clone().map(|id| (id, agent.reset_cause(id)));
         self.connection_log.record_reset_causes(causes);
+        let moved = self.proxy.prepare_plan(plan);
         if let Some(kernel) = &mut self.kernel {
             kernel
                 .apply(plan, reset_targets.collect(), agent, &self.host_events)
                 .await?;
         }
         self.proxy.apply(plan);
+        for &listen in &moved {
+            info!(%listen, "the proxy serves the new connections; `lb status` says why");
+            // The clients repeat their SYNs, which then reach the listener.
+            self.queue.abandon_packets(listen);
+        }
+        if !moved.is_empty() {
+            self.proxy.detach_unneeded_filters();
+        }
         Ok(())
     }
 
@@ -353,7 +362,11 @@ impl DataPaths {
 
     /// Must be called once a second. Returns the connection counts for the engine, unless the sweeps
     /// of the kernel's tables report them.
-    pub(super) fn refresh(&mut self, config: &Config) -> Option<Event> {
+    pub(super) fn refresh(&mut self, agent: &Agent) -> Option<Event> {
+        let config = agent.config();
+        if let Some(gate) = self.kernel.as_ref().and_then(|it| it.gate.as_ref()) {
+            gate.set_proxied_networks(agent.proxied_networks());
+        }
         self.proxy.refresh(config);
         if self.peers().is_some_and(PeerLink::has_failed) {
             self.reload_peers(config);

@@ -8,7 +8,7 @@ use lb_common::tables::target::TargetId;
 use lb_config::Config;
 use lb_engine::{Agent, KernelTables, Op};
 use lb_host::network::frame_socket::FrameSocket;
-use lb_host::network::host_checks::{HostChecks, MissedClients};
+use lb_host::network::host_checks::{HostChecks, MissedClients, watch_rules};
 use lb_host::network::link_mtus::watch_link_mtus;
 use lb_host::network::next_hops::{Callbacks, NextHopWatcher, WatchedAddresses};
 use lb_host::network::nics::{NicUpdates, Nics};
@@ -51,7 +51,7 @@ pub(super) struct KernelPath {
     watched_addresses: watch::Sender<WatchedAddresses>,
     blocked_clients: BlockedClients,
     /// Both are `None` if the firewall is bypassed.
-    gate: Option<Gate>,
+    pub(super) gate: Option<Gate>,
     _conntrack_cleaner: Option<ConntrackCleaner>,
     /// `None` until [`Self::check_host`].
     host_checks: Option<HostChecks>,
@@ -103,6 +103,7 @@ impl KernelPath {
             host_events,
             nics,
         } = surroundings;
+        watch_rules(config, events.clone());
         let routes = Routes::watch();
         let gate = Gate::start(&datapath, config, nics.clone(), routes.clone())?;
         let closed = gate.as_ref().map(|_| datapath.reopen_typed_map("CLOSED"));

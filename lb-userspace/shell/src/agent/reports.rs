@@ -38,11 +38,6 @@ pub(super) fn log(report: Report, history: &History, files: &StateFiles) {
             warn!(%pool, %server, why, "dropped an override")
         }
         Report::Unusable(text) => error!("{text}"),
-        Report::Detour(service) => warn!(
-            %service,
-            "a server is behind an interface without the kernel program, so the proxy serves the new \
-             connections of this service until lb restarts"
-        ),
         Report::OmittedAddresses => warn!(
             "a service on all addresses only listens on the first {WILDCARD_ADDRESSES_MAX} of this \
              host; add the others that clients use to `listen`"

@@ -231,7 +231,7 @@ impl MainLoop {
                     self.measure_load();
                     self.sessions.expire();
                     self.received.extend(self.paths.read_established(self.engine.agent()));
-                    self.paths.refresh(self.engine.config())
+                    self.paths.refresh(self.engine.agent())
                 }
                 due = tick.tick() => {
                     self.loop_delay = due.elapsed();

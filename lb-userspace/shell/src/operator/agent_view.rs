@@ -140,12 +140,7 @@ impl AgentView {
         status.reload_error.clone_from(&self.reload_error);
         status.uses_last_valid_file = self.uses_last_valid_file;
         status.host_concerns.clone_from(&self.host_concerns);
-        let detoured = self.agent.config().detoured.iter();
-        status.host_concerns.extend(detoured.filter(|name| !name.has_address()).map(|name| lb_api::Concern {
-            urgency: lb_api::Urgency::Note,
-            what: format!("The proxy serves {name}, because a server is behind an interface without the kernel program."),
-            mend: "Unless that is a tunnel, a restart of lb attaches to it.".to_owned(),
-        }));
+        status.host_concerns.extend(self.agent.path_concerns());
         self.resources
             .paths
             .describe(&mut status, &self.agent.config().limits);
@@ -305,7 +300,23 @@ impl AgentView {
     fn targets(&self, counts: &Counts) -> Vec<TargetStats> {
         let installed = &self.agent.installed().targets;
         let load_meter = self.resources.load_meter.lock();
-        let targets = self.agent.all_target_names().map(|(id, service, server)| {
+        let open = |id: TargetId| {
+            counts
+                .open_connections()
+                .get(id.0 as usize)
+                .copied()
+                .unwrap_or_default()
+        };
+        // A server has one row, which also counts the connections on its former path.
+        let (former, present): (Vec<_>, Vec<_>) = self
+            .agent
+            .all_target_names()
+            .partition(|&(id, ..)| self.agent.has_former_mode(id));
+        let mut former_open = BTreeMap::<_, u64>::new();
+        for (id, service, server) in former {
+            *former_open.entry((service, server)).or_default() += open(id);
+        }
+        let targets = present.into_iter().map(|(id, service, server)| {
             let load = installed.get(&id).map(|entry| {
                 let target = measured_target(id, entry);
                 load_meter.target(&target)
@@ -317,11 +328,7 @@ impl AgentView {
                 service: service.clone(),
                 server: server.clone(),
                 id: id.0,
-                open: counts
-                    .open_connections()
-                    .get(id.0 as usize)
-                    .copied()
-                    .unwrap_or_default(),
+                open: open(id) + former_open.get(&(service, server)).unwrap_or(&0),
                 connections: counters.established,
                 packets_in: incoming.packets,
                 bytes_in: incoming.bytes,

@@ -153,7 +153,7 @@ fn identify(
         Listening::Service(listen) => {
             let settings = shared.settings();
             if let Some(detours) = &shared.detours
-                && !settings.of(listen).is_proxied
+                && !shared.policy.is_proxied(listen)
             {
                 detours.count(client, listen);
                 // The inherited filter would cost time, and keep the maps of this agent.

@@ -239,15 +239,49 @@ impl Proxy {
         self.filter.as_ref().filter(|_| service.mode != Mode::Proxy)
     }
 
+    fn attach_filter(&self, listen: SocketAddr) {
+        if let Some((filter, listener)) = self.filter.as_ref().zip(self.listeners.get(&listen))
+            && let Err(error) = filter.attach(listener)
+        {
+            error!(%listen, %error, "cannot attach the filter of a listener");
+        }
+    }
+
+    /// Lets the listeners answer all SYNs for which the kernel's tables have no service.
+    pub fn detach_unneeded_filters(&self) {
+        let mut unneeded = self.listeners.clone();
+        for (listen, service) in &self.shared.policy.tables().installed.services {
+            if !service.settings.is_proxied {
+                unneeded.remove(listen);
+            }
+        }
+        unneeded.values().for_each(ListenerFilter::detach);
+    }
+
+    /// Must be called before the kernel gets a plan: a listener must stop answering before the kernel
+    /// program passes SYNs to it. Returns the services that move to the proxy. If there are any, the
+    /// caller must call [`Self::detach_unneeded_filters`] after the plan.
+    pub fn prepare_plan(&self, plan: &[Op]) -> Vec<SocketAddr> {
+        let mut moved = Vec::new();
+        for op in plan {
+            if let Op::SetService { listen, service } = op {
+                let previous = self.shared.policy.tables().service_at(*listen);
+                match (previous, service.settings.is_proxied) {
+                    (Some((_, false)), true) => moved.push(*listen),
+                    (Some((_, true)) | None, false) => self.attach_filter(*listen),
+                    _ => {}
+                }
+            }
+        }
+        moved
+    }
+
     /// Applies the settings of a new configuration. Must be called before its plan is applied.
     pub fn configure(&self, config: &Config) {
-        // A listener must stop answering before the kernel program passes SYNs to it.
+        // An inherited listener has the filter of the previous agent.
         for service in config.services.values() {
-            if let Some(filter) = self.filter_of(service)
-                && let Some(listener) = self.listeners.get(&service.listen)
-                && let Err(error) = filter.attach(listener)
-            {
-                error!(listen = %service.listen, %error, "cannot attach the filter of a listener");
+            if service.mode != Mode::Proxy && !self.shared.policy.is_proxied(service.listen) {
+                self.attach_filter(service.listen);
             }
         }
         let settings = Settings::new(config).after(&self.shared.settings.lock());
@@ -277,12 +311,8 @@ impl Proxy {
             // This frees the port at once. The threads close the socket a moment later.
             let _ = rustix::net::shutdown(&*removed, Shutdown::Read);
         }
-        let settings = self.shared.settings();
+        self.detach_unneeded_filters();
         let services = self.listeners.iter();
-        let proxied = (services.clone()).filter(|&(&listen, _)| settings.of(listen).is_proxied);
-        for (_, listener) in proxied {
-            ListenerFilter::detach(listener);
-        }
         let services = services.map(|(&listen, listener)| (Listening::Service(listen), listener));
         let local = self.local_listeners.iter().map(|(address, listener)| {
             let is_ipv4 = address.is_ipv4();

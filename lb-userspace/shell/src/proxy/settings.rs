@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use lb_common::wire::proxy_header::Version;
-use lb_config::{Change, Config, Mode, Service};
+use lb_config::{Change, Config, Service};
 
 /// The services, by their address and port.
 #[derive(Debug, Default)]
@@ -17,7 +17,6 @@ pub(super) struct Settings {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServiceSettings {
-    pub(super) is_proxied: bool,
     pub(super) idle_timeout: Duration,
     pub(super) queue_timeout: Duration,
     pub(super) send_proxy: Option<Version>,
@@ -30,7 +29,6 @@ impl Settings {
         let services = config.services.values().map(|service| {
             let pool = config.pools.get(&service.pool);
             let settings = ServiceSettings {
-                is_proxied: service.mode == Mode::Proxy,
                 idle_timeout: service.idle_timeout,
                 queue_timeout: service.queue_timeout,
                 send_proxy: pool.and_then(|pool| pool.send_proxy).map(Into::into),
@@ -67,7 +65,6 @@ impl Settings {
             .get(&listen)
             .copied()
             .unwrap_or(ServiceSettings {
-                is_proxied: false,
                 idle_timeout: Change::DEADLINE_MAX,
                 queue_timeout: Duration::ZERO,
                 send_proxy: None,

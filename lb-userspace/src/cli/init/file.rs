@@ -397,6 +397,11 @@ impl fmt::Display for ConfigText {
             false => Route::Leader,
         };
         let path = match self.reach {
+            Reach::Ethernet if self.peers.as_ref().is_some_and(|peers| peers.is_vip_apart) => {
+                "# The servers are in another network than the VIP, and may have no route to it. For the kernel\n\
+                 # path, remove this key, and set snat.address to a free address in their network.\n\
+                 mode = \"proxy\"\n"
+            }
             Reach::Ethernet if shares_hosts => {
                 "# Clients on the balancers' hosts also get another server if theirs does not answer.\n\
                  local_clients = \"proxy\"\n"
@@ -448,6 +453,7 @@ mod tests {
                 discover: None,
                 cluster_name: None,
                 peers: Some(PeerLayout {
+                    is_vip_apart: false,
                     vip: "fd00::100".parse().unwrap(),
                     balancers: balancers.to_vec(),
                     shares_hosts,

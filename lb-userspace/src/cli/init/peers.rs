@@ -54,6 +54,8 @@ pub(super) struct PeerLayout {
     pub balancers: Vec<IpAddr>,
     /// True if a server runs on the host of a balancer.
     pub shares_hosts: bool,
+    /// True if this host reaches a server through another NIC than the VIP.
+    pub is_vip_apart: bool,
 }
 
 impl PeerOptions {
@@ -112,6 +114,7 @@ impl PeerOptions {
             }
         }
         Ok(Some(PeerLayout {
+            is_vip_apart: false,
             vip,
             shares_hosts: balancers.iter().any(|host| server_hosts.contains(host)),
             balancers,

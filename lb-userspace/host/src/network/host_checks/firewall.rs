@@ -28,18 +28,22 @@ const INPUT: &str = "INPUT";
 
 /// Returns true if a rule or a policy of the host can drop or reject an incoming connection.
 pub(super) fn filters_input() -> bool {
-    let find = || {
-        COMMANDS.iter().any(|(words, parse)| {
-            let mut command = Command::new(words[0]);
-            command
-                .args(&words[1..])
-                .stdin(Stdio::null())
-                .stderr(Stdio::null());
-            let output = command.output();
-            output.is_ok_and(|output| can_block(&parse(&String::from_utf8_lossy(&output.stdout))))
-        })
+    let mut texts = list_rules().into_iter().zip(COMMANDS);
+    texts.any(|(text, (_, parse))| can_block(&parse(&text)))
+}
+
+/// Returns the output of each of the [`COMMANDS`].
+pub(super) fn list_rules() -> [String; 5] {
+    let run = |(words, _): (&[&str], Parser)| {
+        let mut command = Command::new(words[0]);
+        command
+            .args(&words[1..])
+            .stdin(Stdio::null())
+            .stderr(Stdio::null());
+        let output = command.output().map(|it| it.stdout).unwrap_or_default();
+        String::from_utf8_lossy(&output).into_owned()
     };
-    run_without_open_files(find).unwrap_or(false)
+    run_without_open_files(|| COMMANDS.map(run)).unwrap_or_default()
 }
 
 /// Runs `task` in a thread in which only the standard streams are open, and none of the agent's
