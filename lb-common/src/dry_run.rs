@@ -15,8 +15,9 @@ use crate::tables::flow::{Flow, HalfOpenFlow, Progress, TargetVersion, Tick};
 use crate::tables::limit::{Affinity, SourceState};
 use crate::tables::log::{ConnectionRecord, EndKind, EndedConnection, LogSampling};
 use crate::tables::peers::Tag;
-use crate::tables::queue::WaitingUntil;
+use crate::tables::queue::{ReservedIndex, WaitingUntil};
 use crate::tables::service::{Listener, Rule, Service, ServiceId, SourceKey};
+use crate::tables::siblings::Siblings;
 use crate::tables::target::{Generation, Hop, Load, Snat, TargetId};
 use crate::tables::timeouts::Timeouts;
 use crate::tables::trace::{REMOVED_MAX, Trace};
@@ -191,6 +192,16 @@ impl SourceEntry for DrySource {
 
 /// The dry run does not write to the connection log.
 impl<A: Address, T: Selection<A>> SharedSelection for DryTables<'_, A, T> {
+    #[inline(always)]
+    fn siblings(&self, index: ReservedIndex) -> Siblings {
+        self.tables.siblings(index)
+    }
+
+    #[inline(always)]
+    fn sibling_connections(&self, index: ReservedIndex) -> u32 {
+        self.tables.sibling_connections(index)
+    }
+
     #[inline(always)]
     fn slot(&self, index: u32) -> TargetId {
         let id = self.tables.slot(index);
@@ -380,6 +391,11 @@ impl<A: Address, T: Selection<A>> Selection<A> for DryTables<'_, A, T> {
         let found = found.unwrap_or(DrySource(SourceState::default()));
         self.source.set(found.0);
         Some(found)
+    }
+
+    #[inline(always)]
+    fn sibling_source_connections(&self, client: A, service: ServiceId) -> u32 {
+        self.tables.sibling_source_connections(client, service)
     }
 
     #[inline(always)]

@@ -94,6 +94,13 @@ impl<A: Address> JudgedSyns<A> for Maps {
     }
 }
 
+/// Returns true if a service listens on this port at all addresses, also those that the tables lack.
+#[inline(always)]
+fn has_wildcard<A: Address>(key: &FlowKey<A>) -> bool {
+    let listener = Listener::new(A::default().mapped(), key.destination_port);
+    FALLBACKS.get_ptr(listener).is_some()
+}
+
 /// A SYN on its way to a listener.
 struct Syn<'a, A> {
     key: &'a FlowKey<A>,
@@ -104,7 +111,7 @@ impl<A: Address> Arrival for Syn<'_, A> {
     #[inline(always)]
     fn has_fallback(&self) -> bool {
         let listener = Listener::new(self.key.destination.mapped(), self.key.destination_port);
-        FALLBACKS.get_ptr(listener).is_some()
+        FALLBACKS.get_ptr(listener).is_some() || has_wildcard(self.key)
     }
 
     #[inline(always)]

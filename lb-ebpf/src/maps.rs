@@ -183,6 +183,10 @@ pub static PEER_MACS: HashMap<u64, u8> = HashMap::with_max_entries(PEER_NICS_CAP
 /// The tag for the SYNs of each target that is reached by direct delivery.
 #[map]
 pub static DELIVERIES: Array<Tag> = Array::with_max_entries(TargetId::CAPACITY, 0);
+/// See [`lb_common::tables::siblings`].
+#[map]
+pub static SIBLINGS: Array<u32> =
+    Array::with_max_entries(lb_common::tables::queue::ReservedIndex::CAPACITY, 0);
 /// The next balancer in the ring, by the index of the NIC on which a packet arrives.
 #[map]
 pub static NEXT_PEERS: HashMap<u32, NextPeer> = HashMap::with_max_entries(PEER_NICS_CAPACITY, 0);

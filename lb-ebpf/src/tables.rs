@@ -23,6 +23,7 @@ use lb_common::tables::peers::{NextPeer, Tag};
 use lb_common::tables::queue::{ReservedIndex, WaitingUntil};
 use lb_common::tables::replication::ReplicationResult;
 use lb_common::tables::service::{Listener, Prefix, Rule, Service, ServiceId, SourceKey};
+use lb_common::tables::siblings::{self, Siblings};
 use lb_common::tables::target::{Generation, Hop, Load, Snat, Target, TargetId};
 use lb_common::tables::timeouts::Timeouts;
 use lb_common::tables::tried::{PackedServers, TriedServers};
@@ -42,7 +43,7 @@ use crate::global::{from_words, global, global_with_key};
 use crate::log::{self, LogEntry, RecordRef};
 use crate::maps::{
     ADDRESSES, CpuVariable, DELIVERIES, FRAGMENTS, FamilyMaps, GENERATIONS, IPV4, IPV6, LINK_MTUS,
-    LOAD, MACS, NAT_ENDS, NEXT_PEERS, PEER_MACS, SERVICE_LOAD, SLOTS, TURNS, variable,
+    LOAD, MACS, NAT_ENDS, NEXT_PEERS, PEER_MACS, SERVICE_LOAD, SIBLINGS, SLOTS, TURNS, variable,
 };
 use crate::{admission, kernel, reap, replicate, report};
 
@@ -174,6 +175,19 @@ impl SharedSelection for Maps {
     #[inline(always)]
     fn reserved(&self, index: ReservedIndex) -> u32 {
         admission::reserved(index)
+    }
+
+    #[inline(always)]
+    fn siblings(&self, index: ReservedIndex) -> Siblings {
+        Siblings(copy(SIBLINGS.get_ptr(index.0)).unwrap_or_default())
+    }
+
+    #[inline(always)]
+    fn sibling_connections(&self, index: ReservedIndex) -> u32 {
+        global!(""; fn sibling_connections(index: u32) -> u32 {
+            siblings::connections(&Maps, ReservedIndex(index))
+        });
+        sibling_connections(index.0)
     }
 
     #[inline(always)]
@@ -399,6 +413,8 @@ pub trait AddressFamily: Address {
     /// Returns the words of `key`, with `number` in the free upper half of the last word. With IPv6,
     /// there is no register for another argument.
     fn key_with_number(key: &FlowKey<Self>, number: u32) -> Self::KeyWords;
+    /// See [`siblings::source_connections`]. The key only has the client, and the service as its port.
+    fn sibling_sources(key: Self::KeyWords) -> u32;
     /// See [`connection_count::mark_fin`].
     fn mark_fin(key_with_number: Self::KeyWords) -> bool;
     /// See [`connection_log::log_removed_connection`].
@@ -447,6 +463,10 @@ macro_rules! address_family {
                 *last |= u64::from(number) << 32;
                 words
             }
+            global_with_key!($suffix, $address, $key; fn sibling_sources -> u32 = |key| {
+                let key = from_words::<$address, FlowKey<$address>>(key);
+                siblings::source_connections(&Maps, key.source, ServiceId(key.source_port.0))
+            });
             global_with_key!($suffix, $address, $candidate; fn mark_fin -> bool = |words| {
                 let key = from_words::<$address, _>(words);
                 let [.., last]: <$address as Address>::KeyWords = words;
@@ -530,6 +550,16 @@ impl<A: AddressFamily> Selection<A> for Maps {
             .sources
             .insert(key, new_state, u64::from(BPF_NOEXIST));
         self.find_source(key)
+    }
+
+    #[inline(always)]
+    fn sibling_source_connections(&self, source: A, service: ServiceId) -> u32 {
+        let source_port = lb_common::wire::addr::Port(service.0);
+        A::sibling_sources(A::key_words(&FlowKey {
+            source,
+            source_port,
+            ..FlowKey::default()
+        }))
     }
 
     #[inline(always)]

@@ -223,7 +223,7 @@ fn open<A: Address, T: Sockets<A>>(
         return Reason::NoTarget;
     }
     let previous = connection_count::count_opened(tables, service.id, id, client);
-    let reason = match exceeded_limit(tables, Some(service), &target, previous) {
+    let reason = match exceeded_limit(tables, Some(service), &target, (id, &client), previous) {
         Some(reason) => reason,
         None => {
             let steered = SteeredSocket {

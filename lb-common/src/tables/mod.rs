@@ -27,6 +27,7 @@ pub mod reap_list;
 pub mod replication;
 mod selection;
 pub mod service;
+pub mod siblings;
 pub mod socket;
 pub mod socket_cells;
 pub mod target;

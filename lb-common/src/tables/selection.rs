@@ -7,6 +7,7 @@ use crate::tables::flow::TargetVersion;
 use crate::tables::limit::SourceState;
 use crate::tables::queue::{ReservedIndex, WaitingUntil};
 use crate::tables::service::{Listener, Rule, Service, ServiceId, SourceKey};
+use crate::tables::siblings::{self, Siblings};
 use crate::tables::socket::{SocketCookie, SteeredSocket};
 use crate::tables::target::{Generation, Load, Target, TargetId};
 use crate::tables::tried::TriedServers;
@@ -52,6 +53,14 @@ pub trait SharedSelection {
     /// NICs: only a second copy, which the agent runs on queued SYNs, reads this number.
     fn reserved(&self, _: ReservedIndex) -> u32 {
         0
+    }
+    /// Returns an element of SIBLINGS.
+    fn siblings(&self, _: ReservedIndex) -> Siblings {
+        Siblings::default()
+    }
+    /// See [`siblings::connections`].
+    fn sibling_connections(&self, index: ReservedIndex) -> u32 {
+        siblings::connections(self, index)
     }
     /// Returns the deadline for a service. Before this deadline, new connections must
     /// join the service's queue, so that they do not overtake the connections that are already
@@ -104,6 +113,10 @@ pub trait Selection<A: Address>: SharedSelection {
     fn source_or_insert(&self, key: &SourceKey<A>) -> Option<Self::SourceEntry>;
     /// Returns the state of a client address in SOURCES, if it exists.
     fn find_source(&self, key: &SourceKey<A>) -> Option<Self::SourceEntry>;
+    /// See [`siblings::source_connections`].
+    fn sibling_source_connections(&self, client: A, service: ServiceId) -> u32 {
+        siblings::source_connections(self, client, service)
+    }
     /// Looks up the last target of a client in AFFINITIES.
     fn affinity(&self, key: &SourceKey<A>) -> Option<Affinity>;
     /// Adds or changes an entry of AFFINITIES.

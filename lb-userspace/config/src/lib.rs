@@ -34,4 +34,4 @@ pub use runtime::command_log::{CommandLog, DueCommand, Finished, ReportedCommand
 pub use runtime::overrides::{Override, Overrides, ServerKey};
 pub use runtime::pauses::{Pauses, find_listeners};
 pub use runtime::renames::Renames;
-pub use runtime::wildcards::WILDCARD_ADDRESSES_MAX;
+pub use runtime::wildcards::wildcard_of;

@@ -25,6 +25,7 @@ mod reload;
 pub mod replication;
 mod rotation;
 mod service_spec;
+mod siblings;
 mod silence;
 pub(crate) mod status;
 

@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 use handshakes::{Handshakes, Outcome};
 use lb_api::QueueStatus;
 use lb_common::tables::verdict::Reason;
+use lb_config::wildcard_of;
 use pace::Pace;
 pub use reservations::Reservations;
 pub use waiting::TimestampChange;
@@ -195,39 +196,75 @@ pub struct Wait {
 
 /// The queues of all services.
 #[derive(Debug, Default)]
-pub struct Queues(BTreeMap<SocketAddr, Queue>);
+pub struct Queues {
+    /// By the address of the service. The listeners of a wildcard have one queue, at the wildcard.
+    queues: BTreeMap<SocketAddr, Queue>,
+    /// The listeners of each wildcard.
+    wildcards: BTreeMap<SocketAddr, Vec<SocketAddr>>,
+}
 
 impl Queues {
+    /// Sets the listeners of each wildcard. Must be called before [`Self::set_limits`].
+    pub fn set_wildcards(&mut self, wildcards: BTreeMap<SocketAddr, Vec<SocketAddr>>) {
+        self.wildcards = wildcards;
+    }
+
+    fn key(&self, listen: SocketAddr) -> SocketAddr {
+        match self.wildcards.get_key_value(&wildcard_of(listen)) {
+            Some((&wildcard, listeners)) if listeners.contains(&listen) => wildcard,
+            _ => listen,
+        }
+    }
+
+    /// Returns the queue that has a connection, as from before a reload, or else that of its service.
+    fn queue_of(&mut self, connection: Connection) -> Option<&mut Queue> {
+        let has_it = |key: &SocketAddr| {
+            self.queues
+                .get(key)
+                .is_some_and(|it| it.numbers.contains_key(&connection))
+        };
+        let keys = [connection.service, wildcard_of(connection.service)];
+        let key = keys
+            .into_iter()
+            .find(has_it)
+            .unwrap_or(self.key(connection.service));
+        self.queues.get_mut(&key)
+    }
+
     /// Sets the services with a queue. If a service has no queue any more, the connections that are
     /// already waiting can still be admitted.
     pub fn set_limits(&mut self, limits: &BTreeMap<SocketAddr, QueueLimits>) {
-        for (service, queue) in &mut self.0 {
+        let limits =
+            BTreeMap::from_iter(limits.iter().map(|(&it, &limits)| (self.key(it), limits)));
+        for (service, queue) in &mut self.queues {
             if !limits.contains_key(service) {
                 (queue.limits.length, queue.limits.paused_until) = (0, None);
             }
         }
-        for (&service, &limits) in limits {
-            self.0.entry(service).or_default().limits = limits;
+        for (service, limits) in limits {
+            self.queues.entry(service).or_default().limits = limits;
         }
     }
 
     /// Returns true if no connection waits.
     pub fn is_empty(&self) -> bool {
-        self.0.values().all(Queue::is_empty)
+        self.queues.values().all(Queue::is_empty)
     }
 
     /// Returns the services in which connections wait because there is no server.
     pub fn without_server(&self) -> BTreeSet<SocketAddr> {
-        let queues = self.0.iter();
+        let queues = self.queues.iter();
         let waiting =
             queues.filter(|(_, queue)| queue.no_server_since.is_some() && !queue.is_empty());
-        waiting.map(|(&service, _)| service).collect()
+        waiting
+            .map(|(key, _)| self.wildcards.get(key).map_or(*key, |it| it[0]))
+            .collect()
     }
 
     /// Adds the connection of this packet, or notes that its client is still waiting. If the queue
     /// is full, rejects this connection, or evicts a waiting connection to make room for it.
     pub fn add(&mut self, now: Instant, packet: WaitingPacket, admitter: &mut impl Admitter) {
-        match self.0.get_mut(&packet.connection.service) {
+        match self.queue_of(packet.connection) {
             Some(queue) => queue.add(now, packet, admitter),
             None => admitter.reject(&packet),
         }
@@ -235,8 +272,8 @@ impl Queues {
 
     /// Removes a waiting connection whose client has given up.
     pub fn abandon(&mut self, connection: Connection) {
-        if let Some(queue) = self.0.get_mut(&connection.service)
-            && let Some(&number) = queue.numbers.get(&connection.client)
+        if let Some(queue) = self.queue_of(connection)
+            && let Some(&number) = queue.numbers.get(&connection)
             && let Some(waiting) = queue.waiting.remove(number)
         {
             // The next round finds that the connection is gone, and ends the wait if it was the last.
@@ -247,13 +284,15 @@ impl Queues {
     /// Removes the waiting packets of a service whose VIP has moved to another balancer. Their
     /// clients retransmit to that balancer, and a second handshake from here could break the first.
     pub fn abandon_packets(&mut self, service: SocketAddr) {
-        let waiting = self.0.get(&service).into_iter();
+        let waiting = self.queues.get(&self.key(service)).into_iter();
         let waiting = waiting.flat_map(|queue| queue.waiting.by_number().values());
-        let packets = waiting.filter(|waiting| !waiting.packet.is_proxied());
+        let packets = waiting.filter(|waiting| {
+            !waiting.packet.is_proxied() && waiting.packet.connection.service == service
+        });
         let connections: Vec<_> = packets.map(|waiting| waiting.packet.connection).collect();
         for connection in connections {
-            if let Some(queue) = self.0.get_mut(&service) {
-                queue.moved.extend(queue.numbers.get(&connection.client));
+            if let Some(queue) = self.queue_of(connection) {
+                queue.moved.extend(queue.numbers.get(&connection));
             }
             self.abandon(connection);
         }
@@ -275,8 +314,8 @@ impl Queues {
         ) {
             return;
         }
-        if let Some(queue) = self.0.get_mut(&connection.service)
-            && let Some(&number) = queue.numbers.get(&connection.client)
+        if let Some(queue) = self.queue_of(connection)
+            && let Some(&number) = queue.numbers.get(&connection)
         {
             if let Some(waiting) = queue.handshakes.remove(number) {
                 queue.waiting.insert(number, waiting);
@@ -294,9 +333,10 @@ impl Queues {
     /// stopped waiting for a server.
     pub fn run_round(&mut self, now: Instant, admitter: &mut impl Admitter) -> Vec<Wait> {
         let mut ended = Vec::new();
-        for (&service, queue) in &mut self.0 {
+        for (&service, queue) in &mut self.queues {
             if !queue.is_empty() {
                 queue.run_round(now, admitter);
+                let service = self.wildcards.get(&service).map_or(service, |it| it[0]);
                 ended.extend(queue.take_ended_wait(now, service));
             }
         }
@@ -305,10 +345,21 @@ impl Queues {
 
     /// Returns the state of all queues, by address and port of the service.
     pub fn status(&self, now: Instant) -> BTreeMap<SocketAddr, QueueStatus> {
-        let queues = self.0.iter();
-        queues
-            .map(|(&service, queue)| (service, queue.status(now)))
-            .collect()
+        let queues = self.queues.iter();
+        let mut all = BTreeMap::from_iter(queues.map(|(&key, queue)| (key, queue.status(now))));
+        // The first listener of a wildcard has its counts, so that sums over all listeners are right.
+        for (wildcard, listeners) in &self.wildcards {
+            if let Some(status) = all.remove(wildcard) {
+                let empty = Queue {
+                    limits: self.queues[wildcard].limits,
+                    ..Queue::default()
+                }
+                .status(now);
+                all.extend(listeners.iter().map(|&listen| (listen, empty)));
+                all.insert(listeners[0], status);
+            }
+        }
+        all
     }
 }
 
@@ -323,7 +374,7 @@ struct Queue {
     moved: BTreeSet<u64>,
     /// The arrival number of each connection in `waiting` or `handshakes`, by client address and
     /// port.
-    numbers: HashMap<SocketAddr, u64>,
+    numbers: HashMap<Connection, u64>,
     next_number: u64,
     /// The arrival number at which the next round begins.
     next_tried: u64,
@@ -375,8 +426,8 @@ impl Queue {
     }
 
     fn add(&mut self, now: Instant, packet: WaitingPacket, admitter: &mut impl Admitter) {
-        let client = packet.connection.client;
-        if let Some(&number) = self.numbers.get(&client)
+        let (connection, client) = (packet.connection, packet.connection.client);
+        if let Some(&number) = self.numbers.get(&connection)
             && let Some(mut waiting) =
                 (self.waiting.remove(number)).or_else(|| self.handshakes.remove(number))
         {
@@ -405,7 +456,7 @@ impl Queue {
         }
         let number = self.next_number;
         self.next_number += 1;
-        self.numbers.insert(client, number);
+        self.numbers.insert(connection, number);
         let stage = admitter.stage(packet.connection);
         self.waiting
             .insert(number, Waiting::new(now, packet, stage));
@@ -418,7 +469,7 @@ impl Queue {
 
     fn remove(&mut self, number: u64) -> Option<Waiting> {
         let waiting = self.waiting.remove(number)?;
-        self.numbers.remove(&waiting.packet.connection.client);
+        self.numbers.remove(&waiting.packet.connection);
         Some(waiting)
     }
 
@@ -487,7 +538,7 @@ impl Queue {
                 }
             }
             self.wait.longest = self.wait.longest.max(now - waiting.since);
-            self.numbers.remove(&waiting.packet.connection.client);
+            self.numbers.remove(&waiting.packet.connection);
         }
     }
 

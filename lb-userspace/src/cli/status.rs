@@ -231,7 +231,24 @@ fn print_services(
         let counts = service.targets.iter().map(|target| target.connections);
         service.connections.unwrap_or_else(|| counts.sum())
     };
-    let mut table = Table::new(services)
+    // The further listeners of a wildcard follow the first one, and have its targets and its queue.
+    let (mut rows, mut indices) = (
+        Vec::<ServiceStatus>::new(),
+        std::collections::BTreeMap::new(),
+    );
+    for service in services {
+        let index = *indices
+            .entry(service.name.without_address())
+            .or_insert(rows.len());
+        match rows.get_mut(index) {
+            Some(row) => {
+                row.connections = Some(open(row) + open(service));
+                row.listen = lb_config::wildcard_of(row.listen);
+            }
+            None => rows.push(service.clone()),
+        }
+    }
+    let mut table = Table::new(&rows)
         .left("SERVICE", |service| service.name.to_string())
         .left("LISTEN", |service| service.listen.to_string())
         .left("ROUTE", |service| service.route.to_string())

@@ -21,8 +21,6 @@ pub struct Config {
     /// True if the agent has selected `interfaces`, so the file excludes no interface.
     #[serde(skip)]
     pub has_default_interfaces: bool,
-    /// The services whose mode the agent has changed from `nat` to `proxy`.
-    #[serde(skip)]
     /// The processes on this host that are balanced in `connect()`.
     #[serde(serialize_with = "print::cgroup")]
     pub cgroup: LocalClients,

@@ -1,15 +1,82 @@
 //! Services that listen on all addresses of the host, such as `*:5000`. The kernel's tables only
 //! have specific addresses, so such a service gets a listener for each address.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use lb_common::tables::service::ServiceId;
+use lb_common::tables::target::TargetId;
 
 use crate::model::{Config, LocalClients, Mode, Service};
 
 /// Maximum number of addresses of each family. A node of Kubernetes can have thousands.
-pub const WILDCARD_ADDRESSES_MAX: usize = 64;
+const WILDCARD_ADDRESSES_MAX: usize = lb_common::tables::siblings::SIBLINGS_MAX as usize - 1;
+
+/// Returns the same port at all addresses of the same family.
+pub const fn wildcard_of(listen: SocketAddr) -> SocketAddr {
+    let any = match listen {
+        SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+    };
+    SocketAddr::new(any, listen.port())
+}
 
 impl Config {
+    /// Returns the listeners of each expanded wildcard. The one with the name of the service comes first.
+    pub fn wildcard_listeners(&self) -> BTreeMap<SocketAddr, Vec<SocketAddr>> {
+        let mut wildcards = BTreeMap::<_, Vec<_>>::new();
+        for service in self.services.values().filter(|it| it.is_wildcard) {
+            wildcards
+                .entry(wildcard_of(service.listen))
+                .or_default()
+                .push(service.listen);
+        }
+        wildcards
+    }
+
+    /// Returns the wildcards for which one socket can listen, so that the proxy serves the addresses
+    /// that the tables lack. No other service, and no server on this host, may need their port.
+    pub fn wildcard_sockets(&self) -> BTreeSet<SocketAddr> {
+        let (mut wanted, mut taken) = (BTreeSet::new(), BTreeSet::new());
+        for service in self.services.values() {
+            // Local programs that the file excludes must be refused, and not time out.
+            let has_proxy = service.mode == Mode::Proxy
+                || self.has_fallback(service) && self.cgroup == LocalClients::SameNetwork;
+            match service.is_wildcard && has_proxy {
+                true => wanted.insert(wildcard_of(service.listen)),
+                false => taken.insert(wildcard_of(service.listen)),
+            };
+            let servers = self
+                .pools
+                .get(&service.pool)
+                .into_iter()
+                .flat_map(|it| &it.servers);
+            let servers =
+                servers.flat_map(|it| [service.server_address(it.address), it.check_address]);
+            taken.extend(servers.filter(|it| it.ip().is_loopback()).map(wildcard_of));
+        }
+        &wanted - &taken
+    }
+
+    /// Returns how many addresses each wildcard can have in the tables, beside the loopback address.
+    /// Half of the targets stay free for changes.
+    pub fn wildcard_room(&self) -> usize {
+        let services = self.services.values().filter(|it| !it.name.has_address());
+        let servers = |it: &Service| self.pools.get(&it.pool).map_or(0, |it| it.servers.len());
+        let room = |capacity: u32, size: &dyn Fn(&Service) -> usize| {
+            let sum = |is_wildcard| -> usize {
+                services
+                    .clone()
+                    .filter(|it| it.vip().is_none() == is_wildcard)
+                    .map(size)
+                    .sum()
+            };
+            (capacity as usize).saturating_sub(sum(false)) / sum(true).max(1)
+        };
+        let room = room(ServiceId::CAPACITY, &|_| 1).min(room(TargetId::CAPACITY / 2, &servers));
+        room.saturating_sub(1).clamp(1, WILDCARD_ADDRESSES_MAX)
+    }
+
     /// Returns the configuration with a listener for each of the host's `addresses`, in place of
     /// each wildcard. The first listener keeps the name of the service. The others are named like
     /// `write@10.0.0.5`, so that their names do not change if addresses come and go.
@@ -17,6 +84,7 @@ impl Config {
     /// A service with a specific address has priority.
     #[must_use]
     pub fn expand_wildcards(mut self, addresses: &[IpAddr]) -> Self {
+        let room = self.wildcard_room();
         let is_wildcard = |_: &_, service: &mut Service| service.listen.ip().is_unspecified();
         let wildcards: Vec<_> = self.services.extract_if(.., is_wildcard).collect();
         if wildcards.is_empty() {
@@ -25,7 +93,7 @@ impl Config {
         let services = self.services.values();
         let taken: BTreeSet<SocketAddr> = services.map(|service| service.listen).collect();
         for (name, service) in wildcards {
-            let addresses = self.addresses_for(&service, addresses).into_iter();
+            let addresses = self.addresses_for(&service, addresses, room).into_iter();
             let listeners = addresses.map(|ip| SocketAddr::new(ip, service.listen.port()));
             for (index, listen) in listeners.filter(|free| !taken.contains(free)).enumerate() {
                 let name = match index {
@@ -46,7 +114,7 @@ impl Config {
 
     /// Returns the addresses with the family of the service's wildcard. The loopback address is only
     /// left out if no program can use it, and there is another address.
-    fn addresses_for(&self, service: &Service, addresses: &[IpAddr]) -> Vec<IpAddr> {
+    fn addresses_for(&self, service: &Service, addresses: &[IpAddr], room: usize) -> Vec<IpAddr> {
         let wildcard = service.listen.ip();
         let mut seen = BTreeSet::new();
         let addresses = addresses.iter().copied().filter(|address| {
@@ -54,7 +122,7 @@ impl Config {
                 && !address.is_loopback()
                 && seen.insert(*address)
         });
-        let mut addresses: Vec<IpAddr> = addresses.take(WILDCARD_ADDRESSES_MAX).collect();
+        let mut addresses: Vec<IpAddr> = addresses.take(room).collect();
         if addresses.is_empty() || self.cgroup != LocalClients::None || service.mode == Mode::Proxy
         {
             addresses.push(match wildcard {

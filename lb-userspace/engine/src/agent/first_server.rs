@@ -118,10 +118,21 @@ impl Agent {
     }
 
     /// Returns the destination of the service's new connections, or the last one, as before a pause.
+    ///
+    /// All addresses of a wildcard take that of the first one. A new listener takes that of an equal
+    /// service, or the cluster would get a second writer.
     fn current_server(&self, service: &Service) -> Option<SocketAddr> {
-        let last = || self.first_servers.last_target.get(&service.listen).copied();
-        let id = self.installed.single_target(service.listen).or_else(last)?;
-        Some(self.installed.targets.get(&id)?.server)
+        let of = |it: &Service| {
+            let last = || self.first_servers.last_target.get(&it.listen).copied();
+            let id = self.installed.single_target(it.listen).or_else(last)?;
+            Some(self.installed.targets.get(&id)?.server)
+        };
+        let services = &self.config.services;
+        let equal = services.values().filter(|it| {
+            (&it.pool, it.route, it.algorithm) == (&service.pool, service.route, service.algorithm)
+        });
+        let first = services.get(&service.name.without_address());
+        first.into_iter().chain([service]).chain(equal).find_map(of)
     }
 
     fn peer_choices(&self, service: &Service) -> Option<&PeerChoices> {

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use lb_config::{Config, WILDCARD_ADDRESSES_MAX};
+use lb_config::Config;
 
 /// The NICs that the agent uses, and the addresses of the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,6 +40,7 @@ impl HostNetwork {
             .services
             .values()
             .filter(|service| service.is_wildcard);
-        wildcards.any(|service| count(service.listen.is_ipv4()) > WILDCARD_ADDRESSES_MAX)
+        let room = config.wildcard_room();
+        wildcards.any(|service| count(service.listen.is_ipv4()) > room)
     }
 }

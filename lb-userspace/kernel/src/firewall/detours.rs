@@ -62,7 +62,7 @@ impl Detours {
         let reasons = counts.iter().map(|(&detour, count)| {
             let reason = match detour {
                 Detour::DELAYED => "delayed by the host, as by NFQUEUE or a shaper",
-                Detour::REDIRECTED => "redirected by a NAT rule of the host",
+                Detour::REDIRECTED => "redirected by a NAT rule of the host, or to an address that the tables lack",
                 Detour::OTHER_NIC => "from an interface without the kernel program",
                 Detour::LOCAL => "from this host",
                 Detour::NULL_ROUTE => "from a network with an IPsec policy, a rule that changes packets, or a null route",

@@ -10,7 +10,7 @@ use lb_common::tables::firewall::{Detour, OTHER_NICS};
 use lb_common::tables::peers::LOOPBACK;
 use lb_common::tables::service::Listener;
 use lb_common::wire::addr::{Ipv6, Port};
-use lb_config::{Config, LocalClients, Service};
+use lb_config::{Config, LocalClients};
 use lb_host::network::nics::{Coverage, NicUpdates, Nics};
 use lb_host::network::routes::RouteUpdates;
 use parking_lot::Mutex;
@@ -91,12 +91,15 @@ impl Gate {
     pub fn configure(&self, config: &Config) {
         let services = config.services.values();
         let services = services.filter(|service| config.has_fallback(service));
-        let listeners = services.map(|Service { listen, .. }| {
-            (
-                Listener::new(mapped_address(listen.ip()), Port::new(listen.port())),
-                1,
-            )
-        });
+        let listeners = services
+            .map(|it| it.listen)
+            .chain(config.wildcard_sockets())
+            .map(|listen| {
+                (
+                    Listener::new(mapped_address(listen.ip()), Port::new(listen.port())),
+                    1,
+                )
+            });
         log_failure(
             "FALLBACKS",
             self.fallbacks.lock().replace(listeners.collect()),

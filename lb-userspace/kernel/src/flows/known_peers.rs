@@ -34,6 +34,7 @@ impl KnownPeers {
         *self.macs.lock() = Arc::new(macs);
     }
 
+    /// Returns the MAC addresses of the other balancers.
     pub fn macs(&self) -> Arc<BTreeSet<Mac>> {
         Arc::clone(&self.macs.lock())
     }

@@ -435,11 +435,14 @@ impl ConnectionWriter {
     /// # Errors
     /// A system call fails.
     pub fn write(
-        &self,
+        &mut self,
         reports: &Reports,
         targets: &BTreeMap<u16, TargetVersion>,
         mark: ReplicaMark,
     ) -> io::Result<RejectedConnections> {
+        if self.interfaces.iter().any(Interface::is_gone) {
+            self.update_addresses()?;
+        }
         let instance = self.table.current.get();
         let [v4, v6] = [Ipv4::REPLICATOR, Ipv6::REPLICATOR].map(|name| instance.program(name));
         let mut rejected = RejectedConnections::default();

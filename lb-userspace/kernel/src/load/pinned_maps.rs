@@ -62,6 +62,7 @@ const PER_AGENT: &[&str] = &[
     "DIVERTED",
     "ORIGINS",
     "CPU_STATE",
+    "SIBLINGS",
     "FALLBACKS",
     "NIC_DETOURS",
     "NULL_ROUTES",

@@ -15,6 +15,7 @@ use lb_common::tables::counters::{TargetCounters, Traffic, target_traffic_index}
 use lb_common::tables::filter::AddressFilter;
 use lb_common::tables::flow::Direction;
 use lb_common::tables::service::Listener;
+use lb_common::tables::siblings::Siblings;
 use lb_common::tables::target::{Generation, Load, TargetId};
 use lb_common::tables::variables::{TIMEOUTS, Variables};
 use lb_common::wire::addr::{Address as _, Ipv4, Ipv6, Port};
@@ -68,6 +69,7 @@ pub struct Tables {
     generations: Array<MapData, Generation>,
     variables: Variables,
     load: Array<MapData, Load>,
+    siblings: Array<MapData, u32>,
 }
 
 /// The maps that grow with the configuration.
@@ -125,6 +127,7 @@ impl Tables {
                 .max_entries(),
             generations: datapath.reopen_typed_map("GENERATIONS")?,
             variables: datapath.reopen_typed_map("VARIABLES")?,
+            siblings: datapath.reopen_typed_map("SIBLINGS")?,
             load: datapath.reopen_typed_map("LOAD")?,
         })
     }
@@ -195,6 +198,16 @@ impl Tables {
             .variables
             .set(TIMEOUTS, convert::kernel_timeouts(timeouts));
         result.map_err(map_error("set the timeouts"))
+    }
+
+    /// Writes an element of SIBLINGS.
+    ///
+    /// # Errors
+    /// The map cannot be written.
+    pub fn set_siblings(&mut self, index: u32, siblings: Siblings) -> Result<(), TableError> {
+        self.siblings
+            .set(index, siblings.0, 0)
+            .map_err(map_error("link the listeners of a wildcard"))
     }
 
     /// Applies one step of a plan. The proxy's services and targets are left out, so that the kernel

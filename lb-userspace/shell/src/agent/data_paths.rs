@@ -284,10 +284,29 @@ impl DataPaths {
 
     /// Applies the rest of the configuration of `agent`, after its plan.
     pub(super) fn finish_configuration(&mut self, agent: &Agent) -> Result<(), RunError> {
+        self.link_siblings(agent)?;
         self.proxy.listen(agent.config());
         self.kernel
             .as_mut()
             .map_or(Ok(()), |kernel| kernel.set_timeouts(agent))
+    }
+
+    /// Lets the listeners of each wildcard share their limits.
+    fn link_siblings(&mut self, agent: &Agent) -> Result<(), RunError> {
+        let new = agent.siblings();
+        let old = self.proxy.replace_siblings(new.clone());
+        if let Some(kernel) = &mut self.kernel {
+            for index in old
+                .keys()
+                .chain(new.keys())
+                .filter(|it| old.get(it) != new.get(it))
+            {
+                kernel
+                    .tables
+                    .set_siblings(*index, new.get(index).copied().unwrap_or_default())?;
+            }
+        }
+        Ok(())
     }
 
     /// Applies a plan of `agent`.
@@ -299,6 +318,16 @@ impl DataPaths {
         let causes = reset_targets.clone().map(|id| (id, agent.reset_cause(id)));
         self.connection_log.record_reset_causes(causes);
         let moved = self.proxy.prepare_plan(plan);
+        let changes_ids = self.reader.proxy.policy().with_installed(|old| {
+            plan.iter().any(|op| match op {
+                Op::SetTarget { id, .. } => !old.targets.contains_key(id),
+                Op::SetService { listen, .. } => !old.services.contains_key(listen),
+                _ => matches!(op, Op::ClearTarget { .. }),
+            })
+        });
+        if changes_ids {
+            self.link_siblings(agent)?;
+        }
         if let Some(kernel) = &mut self.kernel {
             kernel
                 .apply(plan, reset_targets.collect(), agent, &self.host_events)

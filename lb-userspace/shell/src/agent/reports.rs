@@ -1,7 +1,6 @@
 //! Writes the changes of the configuration to the log and to the history.
 
 use lb_api::{AgentEvent, EventKind, OverrideStatus, ReloadResponse};
-use lb_config::WILDCARD_ADDRESSES_MAX;
 use lb_engine::balancer::Report;
 use lb_host::process::state_files::StateFiles;
 use tracing::{error, info, warn};
@@ -39,8 +38,8 @@ pub(super) fn log(report: Report, history: &History, files: &StateFiles) {
         }
         Report::Unusable(text) => error!("{text}"),
         Report::OmittedAddresses => warn!(
-            "a service on all addresses only listens on the first {WILDCARD_ADDRESSES_MAX} of this \
-             host; add the others that clients use to `listen`"
+            "the kernel's tables have no room for all addresses of this host; the proxy serves the others \
+             with firewall = \"obey\"; add those that need the kernel path to `listen`"
         ),
         Report::Unsaved(file, error) => {
             warn!(path = %files.path(file).display(), %error, "cannot save a state file");

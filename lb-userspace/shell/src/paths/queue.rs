@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use lb_config::{Config, Mode, Route, Service, ServiceName};
+use lb_config::{Config, Mode, Route, Service, ServiceName, wildcard_of};
 use lb_engine::Notice;
 use lb_engine::queue::{
     Admitter, Attempt, Connection, QueueLimits, Queues, ROUND, Stage, TimestampChange,
@@ -41,6 +41,7 @@ pub struct ConnectionQueue {
 struct QueueSettings {
     names: BTreeMap<SocketAddr, ServiceName>,
     limits: BTreeMap<SocketAddr, QueueLimits>,
+    wildcards: BTreeMap<SocketAddr, Vec<SocketAddr>>,
     needs: ProgramNeeds,
     /// True if ended connections are logged.
     logs_connections: bool,
@@ -73,6 +74,7 @@ impl QueueSettings {
                 .map(|service| (service.listen, service.name.clone()))
                 .collect(),
             limits: limits.collect(),
+            wildcards: config.wildcard_listeners(),
             needs: ProgramNeeds {
                 has_queue: in_kernel.clone().any(has_queue),
                 has_retries: in_kernel
@@ -114,6 +116,7 @@ impl ConnectionQueue {
                 clients,
                 reader: reader.clone(),
                 logs_connections: false,
+                wildcards: BTreeMap::new(),
             },
             queues: Queues::default(),
             settings: QueueSettings::default(),
@@ -237,6 +240,8 @@ impl QueueWorker {
     }
 
     fn configure(&mut self) {
+        self.paths.wildcards.clone_from(&self.settings.wildcards);
+        self.queues.set_wildcards(self.settings.wildcards.clone());
         self.queues.set_limits(&self.settings.limits);
         self.paths.logs_connections = self.settings.logs_connections;
         if !self.settings.logs_connections {
@@ -298,6 +303,8 @@ impl QueueWorker {
 
 /// Passes each call of the queue to the data path that has the connection.
 struct Paths {
+    /// The listeners of each wildcard.
+    wildcards: BTreeMap<SocketAddr, Vec<SocketAddr>>,
     packets: Option<PacketAdmitter>,
     clients: WaitingClients,
     reader: QueueReader,
@@ -345,9 +352,15 @@ impl Admitter for Paths {
     }
 
     fn hold_back(&mut self, service: SocketAddr) {
-        let id = self.clients.policy().hold_back(service);
-        if let (Some(id), Some(packets)) = (id, &mut self.packets) {
-            packets.hold_back(id);
+        let listeners = self
+            .wildcards
+            .get(&wildcard_of(service))
+            .filter(|it| it.contains(&service));
+        for &listen in listeners.map_or(&[service][..], Vec::as_slice) {
+            let id = self.clients.policy().hold_back(listen);
+            if let (Some(id), Some(packets)) = (id, &mut self.packets) {
+                packets.hold_back(id);
+            }
         }
     }
 }

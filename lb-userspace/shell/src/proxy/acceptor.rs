@@ -149,18 +149,27 @@ fn identify(
     socket: OwnedFd,
     client: SocketAddr,
 ) -> Option<Client> {
-    let (source, listen, is_counted, needs_header) = match key {
-        Listening::Service(listen) => {
+    let (source, listen, destination, is_counted, needs_header) = match key {
+        Listening::Service(bound) => {
             let settings = shared.settings();
+            let mut destination = bound;
+            if bound.ip().is_unspecified() {
+                destination.set_ip(
+                    SocketAddr::try_from(rustix::net::getsockname(&socket).ok()?)
+                        .ok()?
+                        .ip(),
+                );
+            }
+            let listen = settings.listener_for(bound, destination);
             if let Some(detours) = &shared.detours
                 && !shared.policy.is_proxied(listen)
             {
-                detours.count(client, listen);
+                detours.count(client, destination);
                 // The inherited filter would cost time, and keep the maps of this agent.
                 ListenerFilter::detach(&socket);
             }
             let needs_header = settings.expects_header(listen, client.ip());
-            (client.ip(), listen, false, needs_header)
+            (client.ip(), listen, destination, false, needs_header)
         }
         Listening::LocalClients { .. } => {
             // Anyone can connect to this port, but only the hook knows a service for a client.
@@ -168,7 +177,7 @@ fn identify(
             let key = origin.key;
             let source = canonical_socket_address(key.source, key.source_port).ip();
             let listen = canonical_socket_address(key.destination, key.destination_port);
-            (source, listen, origin.is_counted != 0, false)
+            (source, listen, listen, origin.is_counted != 0, false)
         }
     };
     Some(Client {
@@ -177,7 +186,7 @@ fn identify(
             client: SocketAddr::new(client.ip(), client.port()),
             source,
             listen,
-            destination: listen,
+            destination,
         },
         needs_header,
         is_counted,

@@ -37,7 +37,8 @@ use std::{io, thread};
 
 pub use handover::Inheritance;
 use lb_api::{Concern, Urgency};
-use lb_config::{Config, Mode, Service};
+use lb_common::tables::siblings::Siblings;
+use lb_config::{Config, Mode, Service, wildcard_of};
 use lb_engine::{Event, KernelTables, Op};
 use lb_host::process::descriptor_store;
 use lb_host::process::open_files::{self, ConnectionBudget};
@@ -207,9 +208,17 @@ impl Proxy {
 
     fn open_listeners(&self, config: &Config) -> (Listeners, BTreeMap<SocketAddr, String>) {
         let (mut opened, mut missing) = (Listeners::new(), BTreeMap::new());
+        let mut wildcards = config.wildcard_sockets();
         for service in self.services_with_listener(config) {
-            let listen = service.listen;
-            if self.listeners.contains_key(&listen) {
+            let (listen, wildcard) = (service.listen, wildcard_of(service.listen));
+            if self.listener_of(listen).is_some() || opened.contains_key(&wildcard) {
+                continue;
+            }
+            // If a socket has this port at one address, as from an earlier release, each address needs its own.
+            if wildcards.remove(&wildcard)
+                && let Ok(listener) = sockets::listen(wildcard, self.filter_of(service))
+            {
+                opened.insert(wildcard, Arc::new(listener));
                 continue;
             }
             match sockets::listen(listen, self.filter_of(service)) {
@@ -239,8 +248,14 @@ impl Proxy {
         self.filter.as_ref().filter(|_| service.mode != Mode::Proxy)
     }
 
+    fn listener_of(&self, listen: SocketAddr) -> Option<&Arc<TcpListener>> {
+        self.listeners
+            .get(&listen)
+            .or(self.listeners.get(&wildcard_of(listen)))
+    }
+
     fn attach_filter(&self, listen: SocketAddr) {
-        if let Some((filter, listener)) = self.filter.as_ref().zip(self.listeners.get(&listen))
+        if let Some((filter, listener)) = self.filter.as_ref().zip(self.listener_of(listen))
             && let Err(error) = filter.attach(listener)
         {
             error!(%listen, %error, "cannot attach the filter of a listener");
@@ -253,6 +268,7 @@ impl Proxy {
         for (listen, service) in &self.shared.policy.tables().installed.services {
             if !service.settings.is_proxied {
                 unneeded.remove(listen);
+                unneeded.remove(&wildcard_of(*listen));
             }
         }
         unneeded.values().for_each(ListenerFilter::detach);
@@ -293,6 +309,18 @@ impl Proxy {
     /// Accepts the connections of exactly the services in `config`. Must be called after its
     /// plan is applied. Open connections are not affected.
     pub fn listen(&mut self, config: &Config) {
+        let services = self.services_with_listener(config);
+        let needed: BTreeSet<_> = services
+            .map(|service| service.listen)
+            .chain(config.wildcard_sockets())
+            .collect();
+        for (_, removed) in self
+            .listeners
+            .extract_if(.., |listen, _| !needed.contains(listen))
+        {
+            // This frees the port at once. The threads close the socket a moment later.
+            let _ = rustix::net::shutdown(&*removed, Shutdown::Read);
+        }
         let (opened, missing) = self.open_listeners(config);
         for why in missing
             .values()
@@ -302,15 +330,6 @@ impl Proxy {
         }
         self.missing = missing;
         self.listeners.extend(opened);
-        let services = self.services_with_listener(config);
-        let needed: BTreeSet<_> = services.map(|service| service.listen).collect();
-        for (_, removed) in self
-            .listeners
-            .extract_if(.., |listen, _| !needed.contains(listen))
-        {
-            // This frees the port at once. The threads close the socket a moment later.
-            let _ = rustix::net::shutdown(&*removed, Shutdown::Read);
-        }
         self.detach_unneeded_filters();
         let services = self.listeners.iter();
         let services = services.map(|(&listen, listener)| (Listening::Service(listen), listener));
@@ -366,6 +385,11 @@ impl Proxy {
         {
             warn!(%error, "cannot tell the kernel program where clients on this host can wait");
         }
+    }
+
+    /// Replaces the content of SIBLINGS, and returns the previous one.
+    pub fn replace_siblings(&self, new: BTreeMap<u32, Siblings>) -> BTreeMap<u32, Siblings> {
+        std::mem::replace(&mut self.shared.policy.tables().siblings, new)
     }
 
     /// Applies a plan. The kernel's tables must already have it.

@@ -1,6 +1,6 @@
 //! The part of the configuration that the proxy needs and that is not in the policy's tables.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ pub(super) struct Settings {
     services: HashMap<SocketAddr, ServiceSettings>,
     /// The services that accept the PROXY protocol.
     behind_balancers: HashMap<SocketAddr, Service>,
+    /// The listeners of each wildcard.
+    wildcards: BTreeMap<SocketAddr, Vec<SocketAddr>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +42,7 @@ impl Settings {
         let behind_balancers = behind_balancers.filter(|service| !service.accept_proxy.is_empty());
         Self {
             services: services.collect(),
+            wildcards: config.wildcard_listeners(),
             behind_balancers: behind_balancers
                 .map(|service| (service.listen, service.clone()))
                 .collect(),
@@ -70,6 +73,16 @@ impl Settings {
                 send_proxy: None,
                 may_half_close: true,
             })
+    }
+
+    /// Returns the listener for a connection to `destination` that the socket of a wildcard has accepted.
+    /// The first listener takes the addresses that the tables lack.
+    pub(super) fn listener_for(&self, wildcard: SocketAddr, destination: SocketAddr) -> SocketAddr {
+        let listeners = self
+            .wildcards
+            .get(&wildcard)
+            .filter(|it| !it.contains(&destination));
+        listeners.map_or(destination, |listeners| listeners[0])
     }
 
     /// Returns true if a connection from `client` must begin with a header of the PROXY protocol.

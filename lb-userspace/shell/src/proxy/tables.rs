@@ -4,7 +4,7 @@
 //! all. They only count the connections of services in the mode `proxy`.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -12,8 +12,9 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use lb_common::policy::choose::free_target;
 use lb_common::tables::flow::TargetVersion;
 use lb_common::tables::limit::SourceState;
-use lb_common::tables::queue::WaitingUntil;
+use lb_common::tables::queue::{ReservedIndex, WaitingUntil};
 use lb_common::tables::service::{Listener, Rule, Service, ServiceId, SourceKey};
+use lb_common::tables::siblings::Siblings;
 use lb_common::tables::socket::{SocketCookie, SteeredSocket};
 use lb_common::tables::target::{Generation, Load, Target, TargetId};
 use lb_common::tables::tried::TriedServers;
@@ -62,6 +63,7 @@ pub(super) struct MemoryTables {
     states: RefCell<HashMap<TargetId, Arc<TargetState>>>,
     pub(super) waiting_until: HashMap<ServiceId, WaitingUntil>,
     pub(super) limits: Limits,
+    pub(super) siblings: BTreeMap<u32, Siblings>,
     /// The addresses of this host that lead to the servers, at most one of each family.
     pub(super) host_addresses: Vec<IpAddr>,
     pub(super) loads: RefCell<HashMap<TargetId, Load>>,
@@ -158,6 +160,10 @@ impl SharedSelection for MemoryTables {
     fn service_connections(&self, id: ServiceId) -> u32 {
         let loads = self.service_loads.borrow();
         loads.get(&id).copied().unwrap_or_default()
+    }
+
+    fn siblings(&self, index: ReservedIndex) -> Siblings {
+        self.siblings.get(&index.0).copied().unwrap_or_default()
     }
 
     fn waiting_until(&self, id: ServiceId) -> WaitingUntil {

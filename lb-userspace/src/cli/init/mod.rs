@@ -18,6 +18,7 @@ use file::{ConfigText, DEFAULT_CA_FILE};
 use keepalived::KeepalivedText;
 use lb_config::text::printable_lines;
 use lb_config::{Config, Sessions, System};
+use lb_host::network::default_interfaces::are_apart;
 use lb_host::network::nics::Nics;
 use lb_host::network::resolver::SystemResolver;
 use lb_host::process::log;
@@ -75,7 +76,13 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     let cluster = without_obstacle(cluster)?;
     let mut text = ConfigText::of(&cluster);
     let layout = arguments.peers.layout(&cluster.addresses, cluster.reach);
-    let layout = layout.map_err(invalid)?;
+    let mut layout = layout.map_err(invalid)?;
+    if let Some(layout) = &mut layout
+        && let Ok(nics) = runtime.block_on(Nics::read())
+    {
+        let servers = Vec::from_iter(cluster.addresses.iter().flatten().copied());
+        layout.is_vip_apart = runtime.block_on(are_apart(layout.vip, &servers, &nics));
+    }
     let mut report = cluster.findings.clone();
     if cluster.needs_login {
         let secret_file = text.add_missing_login();

@@ -1,0 +1,93 @@
+//! The listeners of a wildcard share their limits. Each listener and each of its targets keeps its own
+//! count, and a list links the counts that are added up. So a list can change while connections are open.
+
+use crate::base::rounds::rounds;
+use crate::tables::queue::ReservedIndex;
+use crate::tables::service::{ServiceId, SourceKey};
+use crate::tables::target::TargetId;
+use crate::tables::{Selection, SharedSelection, SourceEntry};
+use crate::wire::addr::Address;
+
+/// The longest list: 64 addresses, and the loopback address.
+pub const SIBLINGS_MAX: u32 = 65;
+
+/// The value of SIBLINGS: the first and the next [`ReservedIndex`] of a list, or 0. The indices ascend, so
+/// a list has no cycle while the agent changes it.
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Siblings(pub u32);
+
+impl Siblings {
+    /// Creates the value for an element of a list.
+    pub const fn new(first: u32, next: u32) -> Self {
+        const { assert!(ReservedIndex::CAPACITY <= 1 << 16) };
+        Self(first << 16 | next)
+    }
+
+    #[inline(always)]
+    const fn first(self) -> u32 {
+        self.0 >> 16
+    }
+
+    #[inline(always)]
+    const fn next(self) -> u32 {
+        self.0 & 0xffff
+    }
+}
+
+#[inline(always)]
+fn service_at(index: u32) -> Option<ServiceId> {
+    Some(ServiceId(index.checked_sub(TargetId::CAPACITY)? as u16))
+}
+
+/// Adds up the `count` of each element of a list but `own`.
+#[inline(always)]
+fn sum<T: SharedSelection + ?Sized>(
+    tables: &T,
+    own: ReservedIndex,
+    count: impl Fn(u32) -> u32,
+) -> u32 {
+    let (mut index, mut sum) = (tables.siblings(own).first(), 0_u32);
+    for _ in rounds(SIBLINGS_MAX) {
+        if index == 0 {
+            break;
+        }
+        if index != own.0 {
+            sum = sum.wrapping_add(count(index));
+        }
+        index = tables.siblings(ReservedIndex(index)).next();
+    }
+    sum
+}
+
+/// Returns the connections that the other listeners have to the same service or server.
+#[inline(always)]
+pub fn connections<T: SharedSelection + ?Sized>(tables: &T, own: ReservedIndex) -> u32 {
+    sum(tables, own, |index| {
+        let open = match service_at(index) {
+            Some(service) => tables.service_connections(service),
+            None => tables.load(TargetId(index)).connections,
+        };
+        open + tables.reserved(ReservedIndex(index))
+    })
+}
+
+/// Returns the connections that a client has to the other listeners of a service.
+#[inline(always)]
+pub fn source_connections<A: Address, T: Selection<A> + ?Sized>(
+    tables: &T,
+    client: A,
+    service: ServiceId,
+) -> u32 {
+    sum(tables, ReservedIndex::of_service(service), |index| {
+        let service = ServiceId(index.wrapping_sub(TargetId::CAPACITY) as u16);
+        let entry = tables.find_source(&SourceKey::new(client, service));
+        entry.map_or(0, |entry| entry.get().connections)
+    })
+}
+
+/// Returns the listener that has the rates of a service's clients.
+#[inline(always)]
+pub fn first_listener<T: SharedSelection>(tables: &T, service: ServiceId) -> ServiceId {
+    service_at(tables.siblings(ReservedIndex::of_service(service)).first()).unwrap_or(service)
+}
