@@ -221,7 +221,11 @@ impl Case<'_> {
             [only] if self.present(only).is_some() && self.is_newcomer(only) => named,
             [_] => servers
                 .filter(|&index| {
-                    self.servers[index].origin != Origin::Found || self.is_member(index)
+                    let word = self.servers[index].word;
+                    let is_copy = word
+                        .and_then(Word::defeat)
+                        .is_some_and(|it| !it.is_replaced);
+                    self.servers[index].origin != Origin::Found || self.is_member(index) && !is_copy
                 })
                 .collect(),
             _ => named,

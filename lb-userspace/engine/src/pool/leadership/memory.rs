@@ -111,7 +111,6 @@ impl Pool {
             .cloned()
             .collect::<Vec<_>>()
         {
-            let is_found = self.members[index].server.origin == Origin::Discovered;
             match note {
                 Note::Belongs => {
                     let word = self.word_mut(index);
@@ -124,11 +123,7 @@ impl Pool {
                         word.standing.recover();
                     }
                 }
-                Note::Loses(defeat) => {
-                    let word = self.word_mut(index);
-                    word.is_member &= defeat.is_replaced || !is_found;
-                    word.standing.lose(defeat);
-                }
+                Note::Loses(defeat) => self.word_mut(index).standing.lose(defeat),
                 Note::HasLeft if self.word(index).is_some() => {
                     self.word_mut(index).is_member = false
                 }
