@@ -241,3 +241,91 @@ fn check_takeover(hook: Hook, family: Family, what: &str) {
     server.write_all(b"y").unwrap();
     client.stream().read_exact(&mut [0]).expect(what);
 }
+
+/// Waits until a new connection takes the proxy or the kernel path, and returns it.
+fn connect_by(site: &Site, is_proxied: bool) -> Echo {
+    let has_path = || site.lb_output(&["status"]).contains("The proxy serves") == is_proxied;
+    assert!(
+        wait_until(WAIT_TIMEOUT, has_path),
+        "{}",
+        site.balancer.output()
+    );
+    connect(site.client(), Family::V4.write()).unwrap()
+}
+
+#[test]
+fn no_connection_bypasses_an_ipsec_policy_without_a_warning() {
+    privileged!();
+    let mut site = Site::builder()
+        .hook(Hook::Tc)
+        .start_with(|it| it.interfaces.clear());
+    let mut plain = connect_by(&site, false);
+    // The template is optional, so the host's sockets work without a key.
+    let policy =
+        |to| format!("xfrm policy add dst {to} proto tcp dir out tmpl proto esp level use");
+    let server = site.lab.node_address(Family::V4, 1);
+    ip(site.lab.balancer(), &policy(server));
+    let mut proxied = connect_by(&site, true);
+    site.wait_for_proxied(1);
+    assert_eq!(plain.ping(), Err(Failure::Reset));
+
+    ip(site.lab.balancer(), "xfrm policy flush");
+    let _in_kernel = connect_by(&site, false);
+    proxied.ping().unwrap();
+    site.wait_for_proxied(1);
+
+    ip(site.lab.balancer(), &policy(address::client(1).into()));
+    assert!(wait_until(WAIT_TIMEOUT, || {
+        connect_by(&site, false);
+        site.lb_output(&["status"])
+            .contains("from a network with an IPsec policy")
+    }));
+    expect_status(&site, "instead of the kernel path");
+
+    site.configuration.write_service = "proxy_fallback = false".to_owned();
+    site.balancer.write(&site.configuration).unwrap();
+    site.balancer.reload().unwrap();
+    expect_status(&site, "bypass an IPsec policy of this host");
+}
+
+#[test]
+fn a_rule_that_changes_packets_moves_only_new_connections_to_the_proxy() {
+    privileged!();
+    let builder = Site::builder().hook(Hook::Tc).with_descriptor_store();
+    let mut site = builder.start_with(|it| it.interfaces.clear());
+    let mut open = vec![connect_by(&site, false)];
+    for (rule, is_proxied) in [
+        ("tcp flags syn tcp option maxseg size set 1200", true),
+        ("accept", false),
+        ("meta mark set 7", true),
+    ] {
+        let rules = format!(
+            "table inet own; flush table inet own; table inet own {{ chain late {{ type filter hook postrouting priority 0; {rule}; }}; }}"
+        );
+        firewall::load(site.lab.balancer(), &rules).unwrap();
+        assert!(site.balancer.terminate().unwrap().success());
+        site.balancer.start_process().unwrap();
+        open.push(connect_by(&site, is_proxied));
+        open.iter_mut().for_each(|it| it.ping().unwrap());
+    }
+    site.wait_for_proxied(2);
+}
+
+#[test]
+fn a_client_may_use_one_source_port_for_a_forwarded_port_and_the_real_one() {
+    privileged!();
+    let (mut site, service) = (Site::builder().hook(Hook::Tc).start(), Family::V4.write());
+    let rules = format!(
+        "table ip forwards {{ chain early {{ type nat hook prerouting priority dstnat; tcp dport {OTHER_PORT} dnat to {service}; }}; }}"
+    );
+    firewall::load(site.lab.balancer(), &rules).unwrap();
+    site.client()
+        .set_sysctl("ipv4/ip_local_port_range", "40000 40000")
+        .unwrap();
+    let open = |port| {
+        site.client()
+            .enter(|| std::net::TcpStream::connect((service.ip(), port)).unwrap())
+    };
+    let _both = [OTHER_PORT, service.port()].map(open);
+    site.wait_for_proxied(2);
+}

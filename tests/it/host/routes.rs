@@ -130,3 +130,42 @@ fn an_unreachable_server_is_not_used_and_the_reason_is_reported() {
         assert!(output.contains(reason), "{output}");
     }
 }
+
+#[test]
+fn replies_go_to_the_virtual_mac_address_of_the_gateway() {
+    privileged!();
+    let site = Site::builder()
+        .spec(Spec::for_test(3).remote_host(1400))
+        .hook(Hook::Tc)
+        .start();
+    let (router, shared, mac) = (
+        site.lab.router(),
+        Family::V4.nth_balancer(2),
+        "00:00:5e:00:01:07",
+    );
+    ip(
+        router,
+        &format!("link add vrrp link {NIC} address {mac} up type macvlan"),
+    );
+    ip(router, &format!("address add {shared}/32 dev vrrp"));
+    ip(
+        site.lab.balancer(),
+        &format!("neighbour replace {shared} lladdr {mac} dev {NIC}"),
+    );
+    ip(
+        site.lab.balancer(),
+        &format!("route replace {} via {shared}", Family::V4.remote()),
+    );
+    let from = SocketAddr::new(Family::V4.unspecified(), 0);
+    let mut connection = site
+        .lab
+        .remote()
+        .enter(|| Echo::connect(from, Family::V4.write()).unwrap());
+    let rules = format!(
+        "table inet dead {{ chain through {{ type filter hook forward priority 0; iifname {NIC} drop; }}; }}"
+    );
+    lb_tests::lab::firewall::load(router, &rules).unwrap();
+    // A search runs every 3 s, and a retransmission covers a late one.
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    connection.ping().unwrap();
+}

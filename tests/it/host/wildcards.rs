@@ -188,3 +188,49 @@ fn other_hosts_cannot_reach_the_loopback_address() {
     site.wait_for_packets("opened", opened + 1);
     assert_eq!(site.balancer.stats().unwrap().packets("opened"), opened + 1);
 }
+
+#[test]
+fn all_addresses_and_paths_of_a_wildcard_share_its_limits_and_its_row() {
+    privileged!();
+    let mut site = servers(Family::V4);
+    let [own, second] = [1, 2].map(|index| Family::V4.nth_balancer(index));
+    ip(
+        site.lab.balancer(),
+        &format!("address add {second}/32 dev {NIC}"),
+    );
+    // The host accepts this address, but no interface has it.
+    let unlisted = IpAddr::from([192, 0, 2, 7]);
+    ip(
+        site.lab.balancer(),
+        &format!("route add local {unlisted} dev lo"),
+    );
+    ip(site.client(), &format!("route add {unlisted} via {own}"));
+    for keys in [
+        "max_connections = 3",
+        "source.connections = 3",
+        "max_connections = 3\nmode = 'proxy'",
+    ] {
+        keys.clone_into(&mut site.configuration.write_service);
+        start(&mut site, "", "*:5000");
+        expect_leader(site.client(), second);
+        site.wait_until_all_closed();
+        let connect = |to| {
+            let any = SocketAddr::new(Family::V4.unspecified(), 0);
+            let mut connection = site
+                .client()
+                .enter(|| crate::fixture::Echo::connect(any, SocketAddr::new(to, WRITE)))?;
+            connection.ping().map(|_| connection)
+        };
+        let _open = [own, second, unlisted].map(|to| connect(to).unwrap());
+        for to in [own, second, unlisted] {
+            assert!(connect(to).is_err(), "{keys}: {to}");
+        }
+        let status = site.lb_output(&["status"]);
+        let rows = Vec::from_iter(status.lines().filter(|it| it.starts_with(WRITE_SERVICE)));
+        assert!(
+            matches!(rows[..], [row] if row.contains("0.0.0.0:5000") && row.contains(" 3 ")),
+            "{status}"
+        );
+        assert!(site.balancer.terminate().unwrap().success());
+    }
+}

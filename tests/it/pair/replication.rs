@@ -394,6 +394,35 @@ mod variants {
     use super::*;
 
     #[test]
+    fn a_standby_with_a_recreated_nic_answers_waiting_clients() {
+        privileged!();
+        let mut pair = ReplicatingPair::start(Hook::Tc, Family::V4, "nat");
+        pair.move_vip(1);
+        let host = pair.lab.balancer();
+        let mac = lb_tests::traffic::frames::mac_address(host).unwrap();
+        let mac = mac.map(|octet| format!("{octet:02x}")).join(":");
+        ip(host, &format!("link del {NIC}"));
+        crate::fixture::attach_new_nic(&pair.lab);
+        ip(host, &format!("link set {NIC} address {mac}"));
+        let mut connections = pair.open(4);
+        let on_servers = |lab: &Lab, rules| {
+            (1..=SERVERS)
+                .for_each(|id| lb_tests::lab::firewall::load(lab.node(id), rules).unwrap());
+        };
+        // The requests are acknowledged, so after the failover only the servers send.
+        let hold = format!(
+            "table ip hold {{ chain out {{ type filter hook output priority 0; tcp sport {ECHO_PORT} tcp flags psh drop; }}; }}"
+        );
+        on_servers(&pair.lab, &hold);
+        connections.send();
+        std::thread::sleep(Duration::from_secs(2));
+        pair.wait_until_replicated(1, 4);
+        pair.fail(1);
+        on_servers(&pair.lab, "delete table ip hold");
+        assert_eq!(connections.count_answers(), (4, 0));
+    }
+
+    #[test]
     fn a_standby_that_has_lost_its_peer_resets_nothing_when_it_stops() {
         privileged!();
         let mut pair = ReplicatingPair::start(Hook::Tc, Family::V4, "nat");

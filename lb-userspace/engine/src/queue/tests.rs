@@ -640,3 +640,23 @@ fn clients_that_were_served_in_another_way_have_not_given_up() {
     test.queues.abandon_packets(SERVICE);
     assert_eq!(test.round(5).unwrap().abandoned, 0);
 }
+
+#[test]
+fn the_listeners_of_a_wildcard_have_one_queue() {
+    let (mut test, other) = (Test::new(1000, 2), SocketAddr::from(([127, 0, 0, 1], 80)));
+    let limits = test.queues.queues[&SERVICE].limits;
+    test.queues
+        .set_wildcards([(wildcard_of(SERVICE), vec![SERVICE, other])].into());
+    test.queues
+        .set_limits(&[(SERVICE, limits), (other, limits)].into());
+    for (port, service) in [(1, other), (2, SERVICE), (3, other)] {
+        let mut packet = syn(client(1, port));
+        packet.connection.service = service;
+        test.queues.add(test.start, packet, &mut test.servers);
+    }
+    assert_eq!(test.servers.rejected, [client(1, 3)]);
+    assert_eq!(test.status(0).waiting, 2);
+    test.servers.free = 1;
+    test.round(10);
+    assert_eq!(test.servers.admitted, [client(1, 1)]);
+}

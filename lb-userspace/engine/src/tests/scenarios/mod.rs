@@ -12,6 +12,7 @@ mod leaderless_time;
 mod leadership;
 mod logins;
 mod open_connections;
+mod paths;
 mod pauses;
 mod peers;
 mod readers;

@@ -1,0 +1,107 @@
+//! The path of new and open connections, and the listeners of a wildcard.
+
+use lb_config::{Firewall, Mode};
+
+use super::*;
+
+fn with_fallback() -> Config {
+    Config {
+        firewall: Some(Firewall::Obey),
+        has_default_interfaces: true,
+        ..write_and_read()
+    }
+}
+
+fn detour(number: u8) -> Event {
+    Event::Detoured {
+        server: server_address(number).ip(),
+        why: "a tunnel".to_owned(),
+    }
+}
+
+fn is_proxied(agent: &Agent, port: u16) -> bool {
+    agent.installed().services[&vip(port)].settings.is_proxied
+}
+
+fn reload(test: &mut TestAgent, config: Config) -> Vec<Action> {
+    test.handle(Event::Configured {
+        config: Box::new(config),
+    })
+}
+
+#[test]
+fn new_connections_take_the_proxy_only_while_their_server_needs_it() {
+    let mut test = TestAgent::with_leader(with_fallback());
+    test.handle(Event::HostRules { rules: Vec::new() });
+    let in_kernel = test.id(WRITE, 1);
+    test.now += INTERVAL;
+    test.handle(detour(1));
+    assert_eq!(
+        reset_targets(&test.wait(TICK)),
+        [],
+        "its interface may only be down"
+    );
+    test.check(1, Leader(Some(5)));
+    assert!(reset_targets(&test.wait(TICK)).contains(&in_kernel));
+    assert!(is_proxied(&test.agent, WRITE) && !is_proxied(&test.agent, READ));
+    assert_eq!(test.writer(), Some(1));
+
+    let (next, _) = Agent::new(with_fallback(), test.agent.installed().clone(), test.now);
+    assert!(is_proxied(&next, WRITE) && next.installed().single_target(vip(WRITE)).is_some());
+
+    assert_eq!(reset_targets(&test.handle(route_event(1))), []);
+    assert!(!is_proxied(&test.agent, WRITE));
+    assert_eq!(reset_targets(&test.wait(DRAIN * 2)), []);
+}
+
+#[test]
+fn another_mode_ends_no_connection() {
+    for algorithm in [Algorithm::Maglev, Algorithm::First] {
+        let file = |mode| {
+            config(&[Service {
+                algorithm,
+                mode,
+                on_change: ConnectionAction::Reset,
+                ..service("read", READ, Route::Any)
+            }])
+        };
+        let mut test = TestAgent::new(file(Mode::Proxy));
+        test.check(1, Replica(Some(5)));
+        let id = test.id(READ, 1);
+        assert_eq!(reset_targets(&reload(&mut test, file(Mode::Nat))), []);
+        assert_eq!(reset_targets(&test.wait(DRAIN * 2)), []);
+        for _ in 0..2 {
+            test.handle(Event::ConnectionsCounted {
+                open: BTreeMap::new(),
+            });
+        }
+        assert!(!test.agent.installed().targets.contains_key(&id));
+    }
+}
+
+#[test]
+fn a_new_address_of_a_wildcard_gets_the_present_writer_and_shares_its_count() {
+    let file = config(&[Service {
+        listen: lb_config::wildcard_of(vip(WRITE)),
+        algorithm: Algorithm::First,
+        failback: false,
+        ..service("write", WRITE, Route::Any)
+    }]);
+    let (old, new) = (vip(WRITE).ip(), [192, 0, 2, 1].into());
+    for addresses in [[old, new], [new, old]] {
+        let mut test = TestAgent::new(file.clone().expand_wildcards(&[old]));
+        test.check(1, Refused);
+        for number in [2, 1, 1, 1] {
+            test.check(number, Replica(Some(5)));
+        }
+        reload(&mut test, file.clone().expand_wildcards(&addresses));
+        let (tables, siblings) = (test.agent.installed(), test.agent.siblings());
+        let ids = addresses.map(|ip| tables.single_target((ip, WRITE).into()).unwrap());
+        assert_eq!(
+            ids.map(|id| tables.targets[&id].server),
+            [server_address(2); 2]
+        );
+        let [a, b] = ids.map(|id| siblings[&id.0].0 >> 16);
+        assert_eq!(a, b);
+    }
+}
