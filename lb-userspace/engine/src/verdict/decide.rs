@@ -155,9 +155,11 @@ impl Decision<'_> {
     }
 
     /// Returns true for the last leader if it has not given up its claim. Without roles, it only stands
-    /// for its cluster, and never has a claim.
+    /// for its cluster.
     fn has_led(&self, index: usize) -> bool {
-        self.facts.last_leader == Some(index) && self.facts.claim(index).role == Role::Leader
+        let facts = self.facts;
+        facts.evidence.and(facts.last_leader) == Some(index)
+            && facts.claim(index).role == Role::Leader
     }
 
     /// Step 9: returns what to remember about a server.

@@ -55,9 +55,7 @@ impl Facts<'_> {
     pub(super) fn is_writable_replica(&self, index: usize) -> bool {
         let (voice, has_led) = (&self.servers[index], self.last_leader == Some(index));
         let report = voice.answer.map(|answer| &answer.report);
-        let is_replicating = report
-            .filter(|it| it.has_both_roles && it.leader.is_some())
-            .is_some_and(|it| !it.is_disconnected || !self.has_unknown_source(index));
+        let is_replicating = report.is_some_and(|it| it.has_both_roles && it.leader.is_some());
         let is_promoted = voice
             .word
             .is_some_and(|word| word.promotion == Promotion::Promoted);

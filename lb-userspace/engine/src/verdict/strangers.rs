@@ -13,8 +13,13 @@ impl Facts<'_> {
         let is_in_last_cluster =
             self.last_leader.is_none_or(|it| it == index) || self.cluster(index) == last;
         let mut others = self.answering().filter(|&other| other != index);
+        let has_all = |&other: &usize| {
+            self.is_named(other) && self.support(other) == self.voters.len().max(2)
+        };
         match voice.origin {
             Origin::Named if !voice.is_removed => true,
+            // After a migration, the Sentinels of the source still name it.
+            Origin::Found if self.claimants.iter().any(has_all) => false,
             _ if self.is_backed(index) || self.voted == Some(index) || voice.heard_by.is_some() => {
                 true
             }

@@ -60,7 +60,7 @@ fn a_writable_replica_answers_like_a_primary_with_an_outside_source() {
 
 #[test]
 fn without_terms_a_reused_host_answers_like_a_successor() {
-    let reuse = "0 raft 1 1: 0 Replace 1 0 0, 5000 Reuse 0 0 0";
+    let reuse = "0 raft 1 1: 0 Replace 0 0 0, 5000 Reuse 0 0 0";
     let election =
         "0 raft 1 1: 0 PowerOff 1 0 0, 5000 Start 0 0 0, 0 Isolate 0 0 0, 0 Promote 0 0 0";
     let [(first, said), (second, also_said)] =

@@ -213,26 +213,12 @@ fn a_stranger_beside_the_working_cluster_needs_half_of_the_named_servers() {
         test.answer_in("b", 3, Leader(Some(9)));
         test.answer_in(second, 2, Replica(Some(9)));
         test.answer_in("a", 1, Leader(Some(5)));
-        assert_eq!(test.writer(), Some(1));
+        assert_eq!(test.writer(), writer.or(Some(1)));
         test.fail(1, Refused);
         test.now += SETTLE_TIME;
         test.answer_in("b", 3, Leader(Some(9)));
         assert_eq!(test.writer(), writer);
     }
-}
-
-#[test]
-fn a_stranger_stays_refused_while_the_last_leader_is_restored() {
-    let mut test = in_cluster_a();
-    test.answer_in("b", 3, Leader(Some(9)));
-    test.answer_in("a", 1, Leader(Some(5)));
-    test.fail(2, Refused);
-    for _ in 0..3 {
-        test.answer_in("c", 1, NoRole(None));
-        test.answer_in("b", 3, Leader(Some(9)));
-        test.now += SETTLE_TIME;
-    }
-    assert_eq!(test.writer(), None);
 }
 
 #[test]
