@@ -115,6 +115,16 @@ where
         let verdict = Maps::context::<A>().map_or(unfinished, |context| context.verdict);
         return finish(packet, length, &PacketResult { verdict, ifindex });
     }
+    // The host's NAT may have given a connection of the proxy other ports. If not, the host answers as
+    // for any listening socket.
+    if firewall::is_obeyed()
+        && !has_only_segments::<P>()
+        && context.is_unknown()
+        && !context.tag.is_detour()
+    {
+        count_unknown(context, length);
+        return pass_uncounted(packet);
+    }
     admission::refuse_instead_of_waiting(context);
     if !admission::is_admission() {
         report_to_queue::<A, P>(packet, context);
@@ -140,6 +150,12 @@ where
     }
     let verdict = context.verdict;
     finish(packet, length, &PacketResult { verdict, ifindex })
+}
+
+#[inline(never)]
+fn count_unknown<A: AddressFamily>(context: &PacketContext<A>, length: usize) -> bool {
+    report::count(&context.verdict, length);
+    report::count_policy_verdict(&context.verdict) && A::send_event()
 }
 
 /// Lets the host's firewall judge a parsed SYN. Returns the return code of the program, or
@@ -241,15 +257,6 @@ where
         && let Some(context) = Maps::context::<A>().filter(|context| context.may_be_relayed())
     {
         relay::<A, P>(packet, context);
-    }
-    // The host's NAT may have given a connection of the proxy other ports. If not, the host answers as
-    // for any listening socket.
-    if firewall::is_obeyed()
-        && !has_only_segments::<P>()
-        && let Some(context) =
-            Maps::context::<A>().filter(|it| it.is_unknown() && !it.tag.is_detour())
-    {
-        context.verdict = Verdict::without_service(Reason::NotOurs);
     }
     kernel::hide_value(usize::from(is_refusal), packet.length())
 }

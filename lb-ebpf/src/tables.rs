@@ -465,6 +465,10 @@ macro_rules! address_family {
             }
             global_with_key!($suffix, $address, $key; fn sibling_sources -> u32 = |key| {
                 let key = from_words::<$address, FlowKey<$address>>(key);
+                // The compiler would not set the registers of unused words, which the verifier demands.
+                if key.destination != <$address>::default() {
+                    return 0;
+                }
                 siblings::source_connections(&Maps, key.source, ServiceId(key.source_port.0))
             });
             global_with_key!($suffix, $address, $candidate; fn mark_fin -> bool = |words| {
