@@ -26,7 +26,7 @@ use lb_common::tables::link::LinkMtu;
 use lb_common::tables::log::{ConnectionRecord, ENDED_BYTES, LogCounters};
 use lb_common::tables::peers::{NextPeer, PEER_NICS_CAPACITY, Tag};
 use lb_common::tables::proxy::{Host, Origin};
-use lb_common::tables::queue::{RECENT_SYNS_CAPACITY, RecentSyns};
+use lb_common::tables::queue::{RECENT_SYNS_CAPACITY, RecentSyns, ReservedIndex};
 use lb_common::tables::service::{
     Listener, PREFIXES_CAPACITY, Prefix, Rule, Service, ServiceId, SourceKey,
 };
@@ -183,10 +183,6 @@ pub static PEER_MACS: HashMap<u64, u8> = HashMap::with_max_entries(PEER_NICS_CAP
 /// The tag for the SYNs of each target that is reached by direct delivery.
 #[map]
 pub static DELIVERIES: Array<Tag> = Array::with_max_entries(TargetId::CAPACITY, 0);
-/// See [`lb_common::tables::siblings`].
-#[map]
-pub static SIBLINGS: Array<u32> =
-    Array::with_max_entries(lb_common::tables::queue::ReservedIndex::CAPACITY, 0);
 /// The next balancer in the ring, by the index of the NIC on which a packet arrives.
 #[map]
 pub static NEXT_PEERS: HashMap<u32, NextPeer> = HashMap::with_max_entries(PEER_NICS_CAPACITY, 0);
@@ -201,9 +197,11 @@ pub static LOAD: Array<Load> = Array::with_max_entries(TargetId::CAPACITY, 0);
 /// Open connections of each service.
 #[map]
 pub static SERVICE_LOAD: Array<u32> = Array::with_max_entries(ServiceId::ROOM_MIN, 0);
-/// Round-robin counter of each service.
+/// Two tables, because a program can only have 64 maps: TURNS, the round-robin counter of each service,
+/// and then [SIBLINGS](lb_common::tables::siblings).
 #[map]
-pub static TURNS: Array<u32> = Array::with_max_entries(ServiceId::ROOM_MIN, 0);
+pub static SELECTION: Array<u32> =
+    Array::with_max_entries(ServiceId::CAPACITY + ReservedIndex::CAPACITY, 0);
 
 /// Packets and bytes by reason, with room for more reasons.
 #[map]

@@ -43,7 +43,7 @@ use crate::global::{from_words, global, global_with_key};
 use crate::log::{self, LogEntry, RecordRef};
 use crate::maps::{
     ADDRESSES, CpuVariable, DELIVERIES, FRAGMENTS, FamilyMaps, GENERATIONS, IPV4, IPV6, LINK_MTUS,
-    LOAD, MACS, NAT_ENDS, NEXT_PEERS, PEER_MACS, SERVICE_LOAD, SIBLINGS, SLOTS, TURNS, variable,
+    LOAD, MACS, NAT_ENDS, NEXT_PEERS, PEER_MACS, SELECTION, SERVICE_LOAD, SLOTS, variable,
 };
 use crate::{admission, kernel, reap, replicate, report};
 
@@ -179,7 +179,7 @@ impl SharedSelection for Maps {
 
     #[inline(always)]
     fn siblings(&self, index: ReservedIndex) -> Siblings {
-        Siblings(copy(SIBLINGS.get_ptr(index.0)).unwrap_or_default())
+        Siblings(copy(SELECTION.get_ptr(ServiceId::CAPACITY + index.0)).unwrap_or_default())
     }
 
     #[inline(always)]
@@ -207,12 +207,12 @@ impl SharedSelection for Maps {
 
     #[inline(always)]
     fn take_turn(&self, id: ServiceId) -> u32 {
-        add(TURNS.get_ptr_mut(u32::from(id.0)), 1)
+        add(SELECTION.get_ptr_mut(u32::from(id.0)), 1)
     }
 
     #[inline(always)]
     fn peek_turn(&self, id: ServiceId) -> u32 {
-        word(TURNS.get_ptr_mut(u32::from(id.0)))
+        word(SELECTION.get_ptr_mut(u32::from(id.0)))
     }
 
     #[inline(always)]

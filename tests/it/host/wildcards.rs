@@ -208,6 +208,7 @@ fn all_addresses_and_paths_of_a_wildcard_share_its_limits_and_its_row() {
     for keys in [
         "max_connections = 3",
         "source.connections = 3",
+        "max_connections = 3\nqueue_timeout = '300ms'",
         "max_connections = 3\nmode = 'proxy'",
     ] {
         keys.clone_into(&mut site.configuration.write_service);

@@ -24,7 +24,6 @@ const RESIZABLE_MAPS: &[&str] = &[
     "SERVICES_V6",
     "SERVICE_LOAD",
     "SERVICE_VERDICTS",
-    "TURNS",
     "TARGETS_V4",
     "TARGETS_V6",
     "TARGET_TRAFFIC",

@@ -151,7 +151,6 @@ fn fixed_sizes(context: AttachContext<'_>, config: &Config) -> Vec<(&'static str
         (Ipv4::SERVICES, services),
         (Ipv6::SERVICES, services),
         ("SERVICE_LOAD", services),
-        ("TURNS", services),
         ("CHANGES", size(has_peers, changes)),
         ("NAT_ENDS", size(has_peers, nat_endpoints)),
     ];

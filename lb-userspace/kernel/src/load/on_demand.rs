@@ -44,7 +44,10 @@ impl Current {
     fn load(&self, program: &'static str, admits: bool) -> Result<Ebpf, OpenError> {
         let settings = self.get().settings.for_stored_frames(admits);
         let old_maps = old_flows::pinned_old_maps(&self.pins).map(str::to_owned);
-        let names: Vec<String> = adopted_names().chain(old_maps).collect();
+        let names: Vec<String> = adopted_names()
+            .chain(old_maps)
+            .chain(["SELECTION".to_owned()])
+            .collect();
         let files = names.iter().map(|name| self.open_pin(name));
         let files = files.collect::<Result<Vec<_>, _>>()?;
         let mut loader = settings.loader();

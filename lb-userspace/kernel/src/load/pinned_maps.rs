@@ -19,7 +19,6 @@ const ADOPTED: &[&str] = &[
     "GENERATIONS",
     "LOAD",
     "SERVICE_LOAD",
-    "TURNS",
     "VERDICTS",
     "SERVICE_VERDICTS",
     "TARGET_TRAFFIC",
@@ -62,7 +61,7 @@ const PER_AGENT: &[&str] = &[
     "DIVERTED",
     "ORIGINS",
     "CPU_STATE",
-    "SIBLINGS",
+    "SELECTION",
     "FALLBACKS",
     "NIC_DETOURS",
     "NULL_ROUTES",
@@ -74,9 +73,9 @@ const PER_AGENT: &[&str] = &[
 /// Like [`PER_AGENT`], for maps that exist once for each address family.
 const PER_AGENT_BY_FAMILY: &[&str] = &["HOST"];
 
-/// Maps that agents up to release 0.3.0 pinned for themselves. The second list is by family.
+/// Maps of earlier releases, on which no connection depends. The second list is by family.
 const FORMER: [&[&str]; 2] = [
-    &["MAC_CACHE", "SENDERS", "TIMEOUTS", "WAITING"],
+    &["MAC_CACHE", "SENDERS", "TIMEOUTS", "TURNS", "WAITING"],
     &["CHANGES", "FRAGMENTS", "NAT_ENDS"],
 ];
 

@@ -14,7 +14,7 @@ use lb_common::base::order;
 use lb_common::tables::counters::{TargetCounters, Traffic, target_traffic_index};
 use lb_common::tables::filter::AddressFilter;
 use lb_common::tables::flow::Direction;
-use lb_common::tables::service::Listener;
+use lb_common::tables::service::{Listener, ServiceId};
 use lb_common::tables::siblings::Siblings;
 use lb_common::tables::target::{Generation, Load, TargetId};
 use lb_common::tables::variables::{TIMEOUTS, Variables};
@@ -127,7 +127,7 @@ impl Tables {
                 .max_entries(),
             generations: datapath.reopen_typed_map("GENERATIONS")?,
             variables: datapath.reopen_typed_map("VARIABLES")?,
-            siblings: datapath.reopen_typed_map("SIBLINGS")?,
+            siblings: datapath.reopen_typed_map("SELECTION")?,
             load: datapath.reopen_typed_map("LOAD")?,
         })
     }
@@ -206,7 +206,7 @@ impl Tables {
     /// The map cannot be written.
     pub fn set_siblings(&mut self, index: u32, siblings: Siblings) -> Result<(), TableError> {
         self.siblings
-            .set(index, siblings.0, 0)
+            .set(ServiceId::CAPACITY + index, siblings.0, 0)
             .map_err(map_error("link the listeners of a wildcard"))
     }
 

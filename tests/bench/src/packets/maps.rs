@@ -239,7 +239,8 @@ impl Maps {
             generations: take_map(ebpf, "GENERATIONS")?,
             load: take_map(ebpf, "LOAD")?,
             service_load: take_map(ebpf, "SERVICE_LOAD")?,
-            turns: take_map(ebpf, "TURNS")?,
+            // A program of 0.4.0, as a baseline, has the second name.
+            turns: take_map(ebpf, "SELECTION").or_else(|_| take_map(ebpf, "TURNS"))?,
             fragments: take_map(ebpf, "FRAGMENTS")?,
             variables: take_map(ebpf, "VARIABLES")?,
             used: UsedEntries::default(),
