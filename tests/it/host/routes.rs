@@ -148,6 +148,7 @@ fn replies_go_to_the_virtual_mac_address_of_the_gateway() {
         &format!("link add vrrp link {NIC} address {mac} up type macvlan"),
     );
     ip(router, &format!("address add {shared}/32 dev vrrp"));
+    router.set_sysctl("ipv4/conf/vrrp/rp_filter", "2").unwrap();
     ip(
         site.lab.balancer(),
         &format!("neighbour replace {shared} lladdr {mac} dev {NIC}"),
