@@ -442,6 +442,11 @@ impl<A: Address, T: Tables<A>> Tables<A> for DryTables<'_, A, T> {
     }
 
     #[inline(always)]
+    fn exceeded_shared_limit(&self, key: &FlowKey<A>, id: TargetId) -> Option<Reason> {
+        self.tables.exceeded_shared_limit(key, id)
+    }
+
+    #[inline(always)]
     fn mark_fin(&self, _: &FlowKey<A>, _: u32) -> bool {
         false
     }

@@ -415,6 +415,8 @@ pub trait AddressFamily: Address {
     fn key_with_number(key: &FlowKey<Self>, number: u32) -> Self::KeyWords;
     /// See [`siblings::source_connections`]. The key only has the client, and the service as its port.
     fn sibling_sources(key: Self::KeyWords) -> u32;
+    /// See [`siblings::exceeded_limit`]. Returns the number of a reason, or `u32::MAX`.
+    fn exceeded_shared_limit(key_with_target: Self::KeyWords) -> u32;
     /// See [`connection_count::mark_fin`].
     fn mark_fin(key_with_number: Self::KeyWords) -> bool;
     /// See [`connection_log::log_removed_connection`].
@@ -470,6 +472,12 @@ macro_rules! address_family {
                     return 0;
                 }
                 siblings::source_connections(&Maps, key.source, ServiceId(key.source_port.0))
+            });
+            global_with_key!($suffix, $address, $candidate; fn exceeded_shared_limit -> u32 = |words| {
+                let key = from_words::<$address, _>(words);
+                let [.., last]: <$address as Address>::KeyWords = words;
+                siblings::exceeded_limit_of_flow::<$address, _>(&Maps, &key, TargetId((last >> 32) as u32))
+                    .map_or(u32::MAX, |reason| reason as u32)
             });
             global_with_key!($suffix, $address, $candidate; fn mark_fin -> bool = |words| {
                 let key = from_words::<$address, _>(words);
@@ -642,6 +650,16 @@ impl<A: AddressFamily> Tables<A> for Maps {
             flows::prefetch(key);
         }
         self.has_flow(key)
+    }
+
+    #[inline(never)]
+    fn exceeded_shared_limit(&self, key: &FlowKey<A>, id: TargetId) -> Option<Reason> {
+        match A::exceeded_shared_limit(A::key_with_number(key, id.0)) {
+            u32::MAX => None,
+            number if number == Reason::ServiceFull as u32 => Some(Reason::ServiceFull),
+            number if number == Reason::SourceFull as u32 => Some(Reason::SourceFull),
+            _ => Some(Reason::ServersFull),
+        }
     }
 
     #[inline(always)]

@@ -16,6 +16,7 @@ use crate::policy::connection_log::{log_closed_socket, log_refused_connect};
 use crate::policy::handshake::exceeded_limit;
 use crate::tables::flow::{FlowKey, Tick};
 use crate::tables::service::{Algorithm, Options, Service, SourceKey};
+use crate::tables::siblings;
 use crate::tables::socket::{SocketCookie, SteeredSocket};
 use crate::tables::target::TargetId;
 use crate::tables::tried::TriedServers;
@@ -223,7 +224,11 @@ fn open<A: Address, T: Sockets<A>>(
         return Reason::NoTarget;
     }
     let previous = connection_count::count_opened(tables, service.id, id, client);
-    let reason = match exceeded_limit(tables, Some(service), &target, (id, &client), previous) {
+    let exceeded = match exceeded_limit(tables, Some(service), &target, previous) {
+        None => siblings::exceeded_limit(tables, service, (id, &target), client),
+        own => own,
+    };
+    let reason = match exceeded {
         Some(reason) => reason,
         None => {
             let steered = SteeredSocket {

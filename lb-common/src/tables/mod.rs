@@ -223,6 +223,14 @@ pub trait Tables<A: Address>: SharedTables + Selection<A> {
     /// [`mark_fin`](crate::policy::connection_count::mark_fin). This is a method so that the kernel
     /// program can call a BPF global function, which the verifier checks only once.
     fn mark_fin(&self, key: &FlowKey<A>, number: u32) -> bool;
+    /// See [`siblings::exceeded_limit`]. The kernel program has no room for it in the caller's stack frame.
+    fn exceeded_shared_limit(
+        &self,
+        key: &FlowKey<A>,
+        id: target::TargetId,
+    ) -> Option<verdict::Reason> {
+        siblings::exceeded_limit_of_flow(self, key, id)
+    }
     /// Adds an entry to FLOWS, with its first [acknowledgment number](FlowEntry::set_acknowledgment).
     fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>, acknowledgment: u32) -> Inserted;
     /// Removes an entry from FLOWS; no-op if it does not exist.

@@ -2,9 +2,11 @@
 //! count, and a list links the counts that are added up. So a list can change while connections are open.
 
 use crate::base::rounds::rounds;
+use crate::tables::flow::FlowKey;
 use crate::tables::queue::ReservedIndex;
-use crate::tables::service::{ServiceId, SourceKey};
-use crate::tables::target::TargetId;
+use crate::tables::service::{Listener, Service, ServiceId, SourceKey};
+use crate::tables::target::{Target, TargetId};
+use crate::tables::verdict::Reason;
 use crate::tables::{Selection, SharedSelection, SourceEntry};
 use crate::wire::addr::Address;
 
@@ -90,4 +92,46 @@ pub fn source_connections<A: Address, T: Selection<A> + ?Sized>(
 #[inline(always)]
 pub fn first_listener<T: SharedSelection>(tables: &T, service: ServiceId) -> ServiceId {
     service_at(tables.siblings(ReservedIndex::of_service(service)).first()).unwrap_or(service)
+}
+
+/// Returns the shared limit that a connection exceeds. It must have been counted, so that of two CPUs
+/// at least one sees the connection of the other.
+#[inline(always)]
+pub fn exceeded_limit<A: Address, T: Selection<A> + ?Sized>(
+    tables: &T,
+    service: &Service,
+    (id, target): (TargetId, &Target<A>),
+    client: A,
+) -> Option<Reason> {
+    let index = ReservedIndex::of_service(service.id);
+    if tables.siblings(index) == Siblings::default() {
+        return None;
+    }
+    let limit = service.connections_max;
+    if limit != 0
+        && tables.service_connections(service.id) + tables.sibling_connections(index) > limit
+    {
+        return Some(Reason::ServiceFull);
+    }
+    let limit = service.source_connections_max;
+    if limit != 0
+        && let Some(own) = tables.find_source(&SourceKey::new(client, service.id))
+        && own.get().connections + tables.sibling_source_connections(client, service.id) > limit
+    {
+        return Some(Reason::SourceFull);
+    }
+    let (limit, index) = (target.connections_max, ReservedIndex::of_target(id));
+    (limit != 0 && tables.load(id).connections + tables.sibling_connections(index) > limit)
+        .then_some(Reason::ServersFull)
+}
+
+/// Like [`exceeded_limit`], for the key of a forward flow.
+#[inline(always)]
+pub fn exceeded_limit_of_flow<A: Address, T: Selection<A> + ?Sized>(
+    tables: &T,
+    key: &FlowKey<A>,
+    id: TargetId,
+) -> Option<Reason> {
+    let service = tables.service(&Listener::new(key.destination, key.destination_port))?;
+    exceeded_limit(tables, &service, (id, &*tables.target(id)?), key.source)
 }
