@@ -14,7 +14,9 @@ impl Facts<'_> {
             self.last_leader.is_none_or(|it| it == index) || self.cluster(index) == last;
         let mut others = self.answering().filter(|&other| other != index);
         let has_all = |&other: &usize| {
-            self.is_named(other) && self.support(other) == self.voters.len().max(2)
+            self.is_named(other)
+                && self.partner(index) != Some(other)
+                && self.support(other) == self.voters.len().max(2)
         };
         match voice.origin {
             Origin::Named if !voice.is_removed => true,
