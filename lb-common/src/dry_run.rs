@@ -442,8 +442,9 @@ impl<A: Address, T: Tables<A>> Tables<A> for DryTables<'_, A, T> {
     }
 
     #[inline(always)]
-    fn exceeded_shared_limit(&self, key: &FlowKey<A>, id: TargetId) -> Option<Reason> {
-        self.tables.exceeded_shared_limit(key, id)
+    fn exceeded_shared_limit(&self, _: &FlowKey<A>, _: TargetId) -> Option<Reason> {
+        // Only a connection that was counted can exceed a limit.
+        None
     }
 
     #[inline(always)]
