@@ -135,6 +135,13 @@ pub fn is_proxied<A: Address>(key: &FlowKey<A>) -> bool {
     is_obeyed() && (Maps.judged_syn(key)).is_some_and(|syn| syn.stage == Stage::PROXIED)
 }
 
+/// Returns true if the kernel path has taken the SYN with this key. The host's connection tracking has
+/// only seen that SYN, so a firewall would drop further packets as invalid, without a RST.
+#[inline(never)]
+pub fn was_forwarded<A: Address>(key: &FlowKey<A>) -> bool {
+    (Maps.judged_syn(key)).is_some_and(|syn| syn.stage == Stage::FORWARDED)
+}
+
 /// Tells the agent if a FIN or RST with this key closes a connection that the firewall has judged.
 #[inline(always)]
 pub fn report_close<A: Address>(key: &FlowKey<A>) -> bool {

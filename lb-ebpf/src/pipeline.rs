@@ -121,6 +121,7 @@ where
         && !has_only_segments::<P>()
         && context.is_unknown()
         && !context.tag.is_detour()
+        && !firewall::was_forwarded(&context.segment.key)
     {
         count_unknown(context, length);
         return pass_uncounted(packet);
