@@ -409,3 +409,17 @@ fn a_record_and_a_testimony_with_a_stand_in_still_parse() {
     let testimony: crate::record::Testimony = serde_json::from_str(text).unwrap();
     assert_eq!(testimony.leader_since_unix_ms, Some(7));
 }
+
+#[test]
+fn a_stranger_stays_refused_while_the_last_leader_is_restored() {
+    let mut test = in_cluster_a();
+    test.answer_in("b", 3, Leader(Some(9)));
+    test.answer_in("a", 1, Leader(Some(5)));
+    test.fail(2, Refused);
+    for _ in 0..3 {
+        test.answer_in("c", 1, NoRole(None));
+        test.answer_in("b", 3, Leader(Some(9)));
+        test.now += SETTLE_TIME;
+    }
+    assert_eq!(test.writer(), None);
+}
