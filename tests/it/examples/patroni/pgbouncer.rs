@@ -137,7 +137,8 @@ fn check_switchover(
     let mut servers = status.pools[0].servers.iter();
     let server = servers.find(|server| server.address.ip() == address::node(primary));
     let resumed = format!("write: resumed, {} leads\n", server.unwrap().name);
-    assert!(output.ends_with(&resumed), "{output}");
+    // `lb` resumes as soon as it sees the new leader, which can be before patronictl does.
+    assert!(output.contains(&resumed), "{output}");
     let rows = ask("select count(*) from t").unwrap();
     assert_eq!(rows.trim(), load.counts().iter().sum::<usize>().to_string());
 }
