@@ -43,6 +43,7 @@ const PROCEDURES: &[(&str, &[System], Files, &str)] = &[
     ("host reused as a replica", ALL, Usual, "2 Replace 1, 15 Reuse 2"),
     ("replica copied again", ALL, Usual, "2 Recopy 1"),
     ("restore of all", ALL, Usual, "2 StopAll 0, 10 Restore 1"),
+    ("restore beside a reused host", &[Patroni], Only(""), "2 Replace 1, 15 Reuse 0 + 8 StopAll 0, 20 Restore 1"),
     ("restore of one", ALL, Usual, "2 RestoreOne 1"),
     ("major upgrade", &[Etcd, Patroni, Postgresql, Galera], Usual, "2 Upgrade 0, 20 Rebuild 0"),
     ("copy for a test", &[Postgresql, Mysql, Redis], Usual, "2 Copy 0, 15 Detach 0, 20 Discard 0"),

@@ -264,6 +264,8 @@ impl Pool {
             ) || verdict.reason == Reason::Waits(Wait::Check)
                 && self.settings.role.is_none();
             has_new_doubt |= is_doubtful && member.verdict.reason != verdict.reason;
+            // Only the leader's next check makes the refusal last beyond a failure of the leader.
+            has_new_doubt |= verdict.is_provisional && !member.verdict.is_provisional;
             let old = std::mem::replace(&mut member.verdict, verdict);
             // The first check with a newer term is enough: do not wait for `rise`.
             if member.verdict.role() == Role::Leader && !member.phase.is_up() {

@@ -423,3 +423,15 @@ fn a_stranger_stays_refused_while_the_last_leader_is_restored() {
     }
     assert_eq!(test.writer(), None);
 }
+
+#[test]
+fn the_leader_is_checked_as_soon_as_a_stranger_appears() {
+    let mut test = in_cluster_a();
+    test.answer_in("a", 1, Leader(Some(5)));
+    test.now += INTERVAL;
+    let mut event = checked(test.now, 3, Leader(Some(9)));
+    if let Event::Checked { report, .. } = &mut event {
+        report.identity.cluster = Some("b".into());
+    }
+    assert!(requested_checks(&test.handle(event)).contains(&"n1".to_owned()));
+}
