@@ -32,7 +32,7 @@ use lb_common::tables::verdict::Reason;
 use lb_common::tables::{
     Affinity, Inserted, Selection, SharedSelection, SharedTables, SourceEntry, Tables,
 };
-use lb_common::wire::addr::{Address, Ipv4, Ipv6, Mac};
+use lb_common::wire::addr::{Address, Ipv4, Ipv6, Mac, Port};
 use lb_common::wire::fragment::FragmentKey;
 use lb_common::wire::frame::Headers;
 use lb_common::wire::network::NetworkHeader as _;
@@ -180,6 +180,14 @@ impl SharedSelection for Maps {
     #[inline(always)]
     fn siblings(&self, index: ReservedIndex) -> Siblings {
         Siblings(copy(SELECTION.get_ptr(ServiceId::CAPACITY + index.0)).unwrap_or_default())
+    }
+
+    #[inline(always)]
+    fn addend(&self, own: ReservedIndex, index: ReservedIndex) -> siblings::Addend {
+        global!(""; fn sibling_addend(own: u32, index: u32) -> u64 {
+            siblings::addend(&Maps, ReservedIndex(own), ReservedIndex(index)).0
+        });
+        siblings::Addend(sibling_addend(own.0, index.0))
     }
 
     #[inline(always)]
@@ -415,6 +423,8 @@ pub trait AddressFamily: Address {
     fn key_with_number(key: &FlowKey<Self>, number: u32) -> Self::KeyWords;
     /// See [`siblings::source_connections`]. The key only has the client, and the service as its port.
     fn sibling_sources(key: Self::KeyWords) -> u32;
+    /// See [`siblings::source_addend`]. The key also has the index, as its destination port.
+    fn sibling_source_addend(key: Self::KeyWords) -> u64;
     /// See [`siblings::exceeded_limit`]. Returns the number of a reason, or `u32::MAX`.
     fn exceeded_shared_limit(key_with_target: Self::KeyWords) -> u32;
     /// See [`connection_count::mark_fin`].
@@ -472,6 +482,14 @@ macro_rules! address_family {
                     return 0;
                 }
                 siblings::source_connections(&Maps, key.source, ServiceId(key.source_port.0))
+            });
+            global_with_key!($suffix, $address, $key; fn sibling_source_addend -> u64 = |key| {
+                let key = from_words::<$address, FlowKey<$address>>(key);
+                if key.destination != <$address>::default() {
+                    return 0;
+                }
+                let index = ReservedIndex(key.destination_port.0.into());
+                siblings::source_addend(&Maps, key.source, ServiceId(key.source_port.0), index).0
             });
             global_with_key!($suffix, $address, $candidate; fn exceeded_shared_limit -> u32 = |words| {
                 let key = from_words::<$address, _>(words);
@@ -565,8 +583,18 @@ impl<A: AddressFamily> Selection<A> for Maps {
     }
 
     #[inline(always)]
+    fn source_addend(&self, source: A, own: ServiceId, index: ReservedIndex) -> siblings::Addend {
+        siblings::Addend(A::sibling_source_addend(A::key_words(&FlowKey {
+            source,
+            source_port: Port(own.0),
+            destination_port: Port(index.0 as u16),
+            ..FlowKey::default()
+        })))
+    }
+
+    #[inline(always)]
     fn sibling_source_connections(&self, source: A, service: ServiceId) -> u32 {
-        let source_port = lb_common::wire::addr::Port(service.0);
+        let source_port = Port(service.0);
         A::sibling_sources(A::key_words(&FlowKey {
             source,
             source_port,

@@ -58,6 +58,10 @@ pub trait SharedSelection {
     fn siblings(&self, _: ReservedIndex) -> Siblings {
         Siblings::default()
     }
+    /// See [`siblings::addend`].
+    fn addend(&self, own: ReservedIndex, index: ReservedIndex) -> siblings::Addend {
+        siblings::addend(self, own, index)
+    }
     /// See [`siblings::connections`].
     fn sibling_connections(&self, index: ReservedIndex) -> u32 {
         siblings::connections(self, index)
@@ -113,6 +117,10 @@ pub trait Selection<A: Address>: SharedSelection {
     fn source_or_insert(&self, key: &SourceKey<A>) -> Option<Self::SourceEntry>;
     /// Returns the state of a client address in SOURCES, if it exists.
     fn find_source(&self, key: &SourceKey<A>) -> Option<Self::SourceEntry>;
+    /// See [`siblings::source_addend`].
+    fn source_addend(&self, client: A, own: ServiceId, index: ReservedIndex) -> siblings::Addend {
+        siblings::source_addend(self, client, own, index)
+    }
     /// See [`siblings::source_connections`].
     fn sibling_source_connections(&self, client: A, service: ServiceId) -> u32 {
         siblings::source_connections(self, client, service)

@@ -42,22 +42,34 @@ fn service_at(index: u32) -> Option<ServiceId> {
     Some(ServiceId(index.checked_sub(TargetId::CAPACITY)? as u16))
 }
 
-/// Adds up the `count` of each element of a list but `own`.
+/// One round of a sum: the count of an element, and the next index. In the kernel program, a global
+/// function computes it, because the verifier would otherwise check its branches in each round.
+#[derive(Clone, Copy, Debug)]
+pub struct Addend(pub u64);
+
+impl Addend {
+    /// The element `own` adds nothing.
+    #[inline(always)]
+    fn new<T: SharedSelection + ?Sized>(
+        tables: &T,
+        own: ReservedIndex,
+        index: ReservedIndex,
+        count: u32,
+    ) -> Self {
+        let count = if index.0 == own.0 { 0 } else { count };
+        Self(u64::from(tables.siblings(index).next()) << 32 | u64::from(count))
+    }
+}
+
 #[inline(always)]
-fn sum<T: SharedSelection + ?Sized>(
-    tables: &T,
-    own: ReservedIndex,
-    count: impl Fn(u32) -> u32,
-) -> u32 {
-    let (mut index, mut sum) = (tables.siblings(own).first(), 0_u32);
+fn sum(list: Siblings, addend: impl Fn(ReservedIndex) -> Addend) -> u32 {
+    let (mut index, mut sum) = (list.first(), 0_u32);
     for _ in rounds(SIBLINGS_MAX) {
         if index == 0 {
             break;
         }
-        if index != own.0 {
-            sum = sum.wrapping_add(count(index));
-        }
-        index = tables.siblings(ReservedIndex(index)).next();
+        let Addend(both) = addend(ReservedIndex(index));
+        (index, sum) = ((both >> 32) as u32, sum.wrapping_add(both as u32));
     }
     sum
 }
@@ -65,13 +77,21 @@ fn sum<T: SharedSelection + ?Sized>(
 /// Returns the connections that the other listeners have to the same service or server.
 #[inline(always)]
 pub fn connections<T: SharedSelection + ?Sized>(tables: &T, own: ReservedIndex) -> u32 {
-    sum(tables, own, |index| {
-        let open = match service_at(index) {
-            Some(service) => tables.service_connections(service),
-            None => tables.load(TargetId(index)).connections,
-        };
-        open + tables.reserved(ReservedIndex(index))
-    })
+    sum(tables.siblings(own), |index| tables.addend(own, index))
+}
+
+/// One round of [`connections`].
+#[inline(always)]
+pub fn addend<T: SharedSelection + ?Sized>(
+    tables: &T,
+    own: ReservedIndex,
+    index: ReservedIndex,
+) -> Addend {
+    let open = match service_at(index.0) {
+        Some(service) => tables.service_connections(service),
+        None => tables.load(TargetId(index.0)).connections,
+    };
+    Addend::new(tables, own, index, open + tables.reserved(index))
 }
 
 /// Returns the connections that a client has to the other listeners of a service.
@@ -79,13 +99,25 @@ pub fn connections<T: SharedSelection + ?Sized>(tables: &T, own: ReservedIndex) 
 pub fn source_connections<A: Address, T: Selection<A> + ?Sized>(
     tables: &T,
     client: A,
-    service: ServiceId,
+    own: ServiceId,
 ) -> u32 {
-    sum(tables, ReservedIndex::of_service(service), |index| {
-        let service = ServiceId(index.wrapping_sub(TargetId::CAPACITY) as u16);
-        let entry = tables.find_source(&SourceKey::new(client, service));
-        entry.map_or(0, |entry| entry.get().connections)
+    sum(tables.siblings(ReservedIndex::of_service(own)), |index| {
+        tables.source_addend(client, own, index)
     })
+}
+
+/// One round of [`source_connections`].
+#[inline(always)]
+pub fn source_addend<A: Address, T: Selection<A> + ?Sized>(
+    tables: &T,
+    client: A,
+    own: ServiceId,
+    index: ReservedIndex,
+) -> Addend {
+    let service = ServiceId(index.0.wrapping_sub(TargetId::CAPACITY) as u16);
+    let entry = tables.find_source(&SourceKey::new(client, service));
+    let open = entry.map_or(0, |entry| entry.get().connections);
+    Addend::new(tables, ReservedIndex::of_service(own), index, open)
 }
 
 /// Returns the listener that has the rates of a service's clients.
