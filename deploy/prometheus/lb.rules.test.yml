@@ -16,6 +16,8 @@ tests:
       - { series: 'process_start_time_seconds{job="lb", instance="a"}', values: '1000x180' }
       - { series: 'lb_pool_has_leader{instance="a", pool="kv"}', values: '1x180' }
       - { series: 'lb_pool_pods_unknown{instance="a", pool="kv"}', values: '0x180' }
+      - { series: 'lb_pool_rejected_logins{instance="a", pool="kv"}', values: '0x180' }
+      - { series: 'lb_pool_unchecked{instance="a", pool="kv"}', values: '0x180' }
       - { series: 'lb_pool_leader_changes_total{instance="a", pool="kv"}', values: '3x90 4x89' }
       - { series: 'lb_service_status{instance="a", service="w", state="no-target"}', values: '0x180' }
       - { series: 'lb_server_status{instance="a", pool="kv", server="n1", state="DOWN"}', values: '0x180' }
@@ -37,6 +39,8 @@ tests:
       - { eval_time: 29m, alertname: LbAgentUnhealthy }
       - { eval_time: 29m, alertname: LbReloadFailed }
       - { eval_time: 29m, alertname: LbPodsUnknown }
+      - { eval_time: 29m, alertname: LbLoginRejected }
+      - { eval_time: 29m, alertname: LbCannotSeeFailover }
       - { eval_time: 29m, alertname: LbAgentRestarts }
       - { eval_time: 29m, alertname: LbNoLeader }
       - { eval_time: 29m, alertname: LbLeaderChanges }
@@ -55,6 +59,8 @@ tests:
       - { series: 'lb_problems{instance="b"}', values: '1x25' }
       - { series: 'lb_reload_failed{instance="b"}', values: '1x25' }
       - { series: 'lb_pool_pods_unknown{instance="b", pool="kv"}', values: '1x25' }
+      - { series: 'lb_pool_rejected_logins{instance="b", pool="kv"}', values: '1x25' }
+      - { series: 'lb_pool_unchecked{instance="b", pool="kv"}', values: '1x25' }
       - { series: 'process_start_time_seconds{job="lb", instance="c"}', values: '1x5 2x5 3x5 4x10' }
     alert_rule_test:
       - eval_time: 4m
@@ -92,6 +98,20 @@ tests:
             exp_annotations:
               summary: "b: lb does not know the current pods of kv"
               description: "A new pod gets no connections, even if it leads. `lb status` shows the reason."
+      - eval_time: 4m
+        alertname: LbCannotSeeFailover
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: b, pool: kv }
+            exp_annotations:
+              summary: "b: lb cannot see a failover of kv"
+              description: "No server can be checked, so the last leader keeps the writes. `lb status` shows the reason."
+      - eval_time: 4m
+        alertname: LbLoginRejected
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: b, pool: kv }
+            exp_annotations:
+              summary: "b: a server of kv rejects the login of lb"
+              description: "Correct the password, token or certificate of the checks. `lb status` shows the answer."
       - eval_time: 4m
         alertname: LbAgentRestarts
         exp_alerts:

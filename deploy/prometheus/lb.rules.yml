@@ -47,6 +47,22 @@ groups:
           summary: "{{ $labels.instance }}: lb does not know the current pods of {{ $labels.pool }}"
           description: "A new pod gets no connections, even if it leads. `lb status` shows the reason."
 
+      - alert: LbCannotSeeFailover # no server of a cluster can be checked
+        expr: lb_pool_unchecked > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }}: lb cannot see a failover of {{ $labels.pool }}"
+          description: "No server can be checked, so the last leader keeps the writes. `lb status` shows the reason."
+
+      - alert: LbLoginRejected # a server rejects the login of the checks
+        expr: lb_pool_rejected_logins > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: a server of {{ $labels.pool }} rejects the login of lb"
+          description: "Correct the password, token or certificate of the checks. `lb status` shows the answer."
+
       - alert: LbAgentRestarts # the agent restarts again and again
         expr: changes(process_start_time_seconds{job="lb"}[15m]) > 2
         labels: { severity: warning }

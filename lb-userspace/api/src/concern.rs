@@ -2,8 +2,10 @@
 //! of the agent and the kernel's counters.
 
 mod down;
+mod headline;
 mod no_target;
 mod peers;
+mod turned_away;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,9 +17,12 @@ pub use peers::lasting;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    MovingStatus, NOT_CHECKED, PoolStatus, ServerState, ServerStatus, ServiceState, ServiceStatus,
-    Status, TableStats, VerdictStats, count,
+    MovingStatus, PoolStatus, ServerState, ServerStatus, ServiceState, ServiceStatus, Status,
+    TableStats, VerdictStats, count,
 };
+
+/// The problem of a pool in which there is no leader to select.
+pub const NO_CLAIM: &str = "no server claims to lead";
 
 /// A warning is shown if at least this percentage of the connection table is used.
 const USAGE_WARNING_PERCENT: u64 = 90;
@@ -92,7 +97,12 @@ impl Status {
                 why.join(" "),
             ));
         }
-        concerns.extend(self.host_concerns.iter().cloned());
+        concerns.extend(
+            self.host_concerns
+                .iter()
+                .filter(|it| it.urgency == Urgency::Now)
+                .cloned(),
+        );
         concerns.extend(self.services_without_targets());
         concerns.extend(self.services.iter().filter_map(silent_targets));
         concerns.extend(self.paused_services());
@@ -102,24 +112,28 @@ impl Status {
                 .iter()
                 .filter(|pool| !self.is_behind_down_link(pool))
         };
+        concerns.extend(pools().flat_map(|pool| self.turned_away(pool)));
         concerns.extend(pools().filter_map(|pool| self.leader_problem(pool)));
         // The message about a service without a target may already have the same fix.
-        let leaders = self.pools.iter().flat_map(|pool| {
-            let servers = pool.servers.iter();
-            servers.filter(|server| pool.leader.as_ref() == Some(&server.name))
-        });
-        let leaders = BTreeSet::from_iter(leaders.map(|leader| leader.check_address));
+        let leaders = self.leader_addresses();
         let mut down = pools()
             .flat_map(|pool| down_servers(pool, &leaders))
             .chain(pools().flat_map(refused_servers))
             .collect::<Vec<_>>();
         down.retain(|server| concerns.iter().all(|known| known.mend != server.mend));
         concerns.extend(down);
-        concerns.extend(pools().filter_map(outdated_file));
-        concerns.extend(pools().filter_map(unchecked_servers));
+        concerns.extend(pools().filter_map(|pool| outdated_file(pool, self.config_file.is_some())));
+
         concerns.extend(pools().flat_map(impaired_servers));
         let unlisted = self.pools.iter().filter(|pool| !pool.servers.is_empty());
         concerns.extend(unlisted.filter_map(unlisted_pods));
+        // These warnings stay for long, and must not hide what has just happened.
+        concerns.extend(
+            self.host_concerns
+                .iter()
+                .filter(|it| it.urgency != Urgency::Now)
+                .cloned(),
+        );
         concerns.extend(table_usage(table));
         concerns.extend(self.peer_concerns());
         if let Some(error) = &self.log_trouble {
@@ -135,6 +149,14 @@ impl Status {
         concerns.extend(self.services.iter().filter_map(uneven_load));
         concerns.sort_by_key(|concern| concern.urgency);
         concerns
+    }
+
+    /// Returns the check addresses of the leaders of all pools.
+    fn leader_addresses(&self) -> BTreeSet<std::net::SocketAddr> {
+        let leaders = self
+            .servers()
+            .filter(|(pool, server)| pool.leader.as_ref() == Some(&server.name));
+        leaders.map(|(_, leader)| leader.check_address).collect()
     }
 
     /// Returns a message if the agent does not use its configuration file.
@@ -275,38 +297,25 @@ fn uneven_load(service: &ServiceStatus) -> Option<Concern> {
 
 /// Returns why a pool has no leader, and how to fix it.
 fn leader_advice(pool: &PoolStatus) -> String {
-    let problem = pool.problem.as_deref().map(|it| sentence_about(pool, it));
-    let problem = problem.unwrap_or_default();
-    format!(
-        "{problem} lb uses a new leader as soon as there is one, but promotes no server. If the \
-         servers elect it, check that most of them run and can reach each other."
-    )
-}
-
-/// Returns a message about the servers that cannot be checked, for example because this host has no
-/// free file descriptor, or because they reject the password.
-fn unchecked_servers(pool: &PoolStatus) -> Option<Concern> {
-    let last_checks = pool.servers.iter().filter_map(|server| {
-        let check = server.check.as_ref()?;
-        check.is_inconclusive().then_some((server, check))
-    });
-    let (servers, checks): (Vec<_>, Vec<_>) = last_checks.unzip();
-    let first = checks.first()?;
-    let summary = format!(
-        "lb cannot check {}: {}.",
-        names_in_pool(pool, &servers),
-        first.detail
-    );
-    let are_all_down = servers
-        .iter()
-        .all(|server| server.state == ServerState::Down);
-    let effect = match (first.code == NOT_CHECKED, are_all_down) {
-        (true, true) => "The cause is on this host. Servers are DOWN until their checks pass.",
-        (true, false) => "The cause is on this host, so servers keep their state and their role.",
-        (false, true) => "Servers are DOWN until their checks pass.",
-        (false, false) => "Servers keep their state and their role, and no connection is reset.",
-    };
-    Some(important_concern(summary, effect))
+    let general = "lb uses a new leader as soon as there is one, but promotes no server. If the \
+         servers elect it, check that most of them run and can reach each other.";
+    match pool.problem.as_deref().unwrap_or(NO_CLAIM) {
+        NO_CLAIM
+            if pool.servers.iter().any(|it| {
+                it.check
+                    .as_ref()
+                    .is_some_and(crate::CheckStatus::is_inconclusive)
+            }) =>
+        {
+            "No server that lb can check claims to lead, so it may be one of the others.".to_owned()
+        }
+        NO_CLAIM => format!(
+            "{} {}",
+            sentence(NO_CLAIM),
+            pool.advice.no_leader.as_deref().unwrap_or(general)
+        ),
+        problem => sentence_about(pool, problem),
+    }
 }
 
 /// Returns messages about the servers that the agent does not count as a part of their cluster: one
@@ -330,13 +339,18 @@ fn refusal(server: &ServerStatus) -> Option<String> {
     Some(format!("{} {}.", server.name, server.refusal.as_ref()?))
 }
 
-fn outdated_file(pool: &PoolStatus) -> Option<Concern> {
+fn outdated_file(pool: &PoolStatus, has_file: bool) -> Option<Concern> {
+    let (source, command) = match has_file {
+        true => ("file", "run `lb reload`"),
+        false => ("URL", "restart lb"),
+    };
     let summary = format!(
-        "No server that the file names for {} is in its cluster now.",
+        "No server that the {source} names for {} is in its cluster now.",
         pool.name
     );
-    let fix = "Without its stored state, lb would not find the cluster. Write the current servers \
-               into the file, and run `lb reload`.";
+    let fix = format!(
+        "Without its stored state, lb would not find the cluster. Write the current servers into the {source}, and {command}."
+    );
     pool.has_outdated_file
         .then(|| important_concern(summary, fix))
 }
@@ -374,7 +388,16 @@ fn impaired_servers(pool: &PoolStatus) -> Vec<Concern> {
             "The lag is too large for reads, or the history is not the leader's: {}.",
             names_in_pool(pool, &lagging)
         );
-        concerns.push(important_concern(summary, "Check their replication."));
+        let lag = lagging
+            .iter()
+            .filter_map(|server| server.lag)
+            .max()
+            .filter(|&lag| lag > 0);
+        let lag = lag.map(|lag| format!("The lag is up to {}. ", pool.advice.lag(lag)));
+        concerns.push(important_concern(
+            summary,
+            lag.unwrap_or_default() + "Check their replication.",
+        ));
     }
     concerns
 }

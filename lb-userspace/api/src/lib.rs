@@ -31,7 +31,7 @@ pub use change::{
     PauseRequest, PauseResponse, ResumeRequest,
 };
 pub use checks::{CheckCause, CheckStats, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
-pub use concern::{Concern, Urgency, lasting};
+pub use concern::{Concern, NO_CLAIM, Urgency, lasting};
 pub use events::{AgentEvent, EventFilter, EventKind, Events};
 pub use explanation::Explanation;
 pub use fate::FateStatus;
@@ -376,6 +376,15 @@ pub struct PoolStatus {
     /// True if the cluster has a leader, but none of the file's servers is a member any more.
     #[serde(default)]
     pub has_outdated_file: bool,
+    /// The server that leads, or has led last.
+    #[serde(default)]
+    pub last_leader: Option<ServerName>,
+    /// True if no server can be checked, so that a failover would not be seen.
+    #[serde(default)]
+    pub is_blind: bool,
+    /// The parts of messages that depend on its system.
+    #[serde(default)]
+    pub advice: lb_config::Advice,
     /// The servers, in the order of the configuration file or of the member list.
     pub servers: Vec<ServerStatus>,
 }
@@ -444,6 +453,15 @@ pub struct ServerStatus {
     /// Why the server gets no clients although its checks may pass, and the way out.
     #[serde(default)]
     pub refusal: Option<String>,
+    /// True if it takes no new client now, although its open connections may work.
+    #[serde(default)]
+    pub is_full: bool,
+    /// True if it rejects the login of the checks.
+    #[serde(default)]
+    pub rejects_login: bool,
+    /// True if its cluster has removed it.
+    #[serde(default)]
+    pub is_removed: bool,
 }
 
 words! {

@@ -268,7 +268,8 @@ pub struct CheckReport {
     /// Duration of the check.
     pub took: Duration,
     /// Result of a connection to the service port, if checks use another port. It is `None` if no
-    /// such connection was attempted.
+    /// such connection was attempted. If the check has passed in an open session of a database, it
+    /// is the failure of a new login.
     pub service: Option<Outcome>,
 }
 
@@ -289,6 +290,26 @@ impl CheckReport {
             }
             _ => None,
         }
+    }
+
+    /// Returns true if the server takes no new client now, although its open sessions may work.
+    #[must_use]
+    pub fn shows_full_server(&self) -> bool {
+        match self.service.filter(|_| self.outcome.passed()) {
+            Some(new) => {
+                new.is_timeout() || matches!(new, Outcome::TooManyConnections | Outcome::Closed)
+            }
+            None => self.outcome == Outcome::TooManyConnections,
+        }
+    }
+
+    /// Returns true if the server rejects the checks' account, even if an open session still answers.
+    #[must_use]
+    pub fn shows_rejected_login(&self) -> bool {
+        let outcomes = [Some(self.outcome), self.service];
+        outcomes
+            .iter()
+            .any(|it| matches!(it, Some(Outcome::LoginRejected | Outcome::LoginRequired)))
     }
 
     fn only_denies_leading(&self) -> bool {
@@ -362,6 +383,8 @@ pub enum Outcome {
     LoginRequired,
     /// The server has rejected the check, because it has reached its connection limit.
     TooManyConnections,
+    /// The check has timed out, but the server answers its `alive_path`.
+    Busy,
 }
 
 impl Outcome {
@@ -381,7 +404,7 @@ impl Outcome {
             Self::UnexpectedContent | Self::InvalidAnswer | Self::Closed => "L7RSP",
             Self::NotChecked => NOT_CHECKED,
             Self::LoginRejected | Self::LoginRequired => LOGIN_REJECTED,
-            Self::TooManyConnections => TOO_MANY_CONNECTIONS,
+            Self::TooManyConnections | Self::Busy => TOO_MANY_CONNECTIONS,
         }
     }
 
@@ -399,7 +422,7 @@ impl Outcome {
     pub const fn is_rejection(self) -> bool {
         matches!(
             self,
-            Self::LoginRejected | Self::LoginRequired | Self::TooManyConnections
+            Self::LoginRejected | Self::LoginRequired | Self::TooManyConnections | Self::Busy
         )
     }
 
@@ -437,7 +460,8 @@ impl Outcome {
             Self::NotChecked
             | Self::LoginRejected
             | Self::LoginRequired
-            | Self::TooManyConnections => None,
+            | Self::TooManyConnections
+            | Self::Busy => None,
         }
     }
 }

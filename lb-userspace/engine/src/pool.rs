@@ -9,6 +9,7 @@ mod leadership;
 pub(crate) mod member;
 mod membership;
 mod observed;
+mod rejections;
 pub(crate) mod route;
 pub(crate) mod suspicion;
 #[cfg(test)]
@@ -29,7 +30,7 @@ use crate::action::{Action, Notice, ProblemSource};
 use crate::event::{CheckReport, Identity, Outcome, Role};
 use crate::pool::discovery::Discovery;
 use crate::pool::leadership::Leadership;
-use crate::pool::member::Member;
+use crate::pool::member::{Member, Proof};
 use crate::pool::route::RouteCandidate;
 use crate::record::Record;
 use crate::server::agent_check::Share;
@@ -51,7 +52,7 @@ pub struct Pool {
     /// Until this time, no server can change its state by a timeout alone. If it is `None`, the
     /// time is unknown, so the next tick must look at all servers.
     no_expiry_before: Option<Instant>,
-    settings: PoolSettings,
+    pub(crate) settings: PoolSettings,
     pub(crate) leadership: Leadership,
     /// What the next agent needs to know about the cluster.
     pub(crate) record: Record,
@@ -69,7 +70,8 @@ pub struct Pool {
 
 /// Settings of a pool that apply to all servers.
 #[derive(Clone, Debug)]
-struct PoolSettings {
+pub(crate) struct PoolSettings {
+    pub(crate) advice: Arc<lb_config::Advice>,
     thresholds: Thresholds,
     fast_interval: Duration,
     /// How servers are asked for their roles, if at all.
@@ -95,6 +97,7 @@ impl PoolSettings {
                 rise: check.rise,
                 fall: check.fall,
             },
+            advice: Arc::clone(&pool.advice),
             fast_interval: check.fast_interval,
             role: pool.role.clone(),
             identity: pool.identity.clone(),
@@ -221,7 +224,7 @@ impl Pool {
                         Reason::Follows(Link::Disconnected | Link::OtherSite)
                     ),
                 backup: member.server.backup || is_last_resort,
-                rejects_clients: member.suspicion.rejects_clients(),
+                rejects_clients: member.suspicion.rejects_clients() || member.is_full() || member.proof == Proof::Presumed,
                 awaits_election: self.leadership.awaits_election,
                 suspect_leader: verdict.is_in_doubt,
                 is_read_only_leader: self.is_read_only_leader(member),
@@ -257,6 +260,21 @@ impl Pool {
             }
             _ => false,
         })
+    }
+
+    /// Returns true if a replica fails its check, and its position is behind the leader's.
+    pub(crate) fn fails_with_lag(&self, member: &Member) -> bool {
+        let word = self.record.servers.get(&member.server.name);
+        self.only_lags(member)
+            && member.present_role().is_some_and(|it| it.lag > Some(0))
+            && word.is_none_or(|word| word.claim.role != Role::Leader)
+    }
+
+    /// Returns true if the cluster's complete list lacks a server of the file.
+    pub(crate) fn has_removed(&self, member: &Member) -> bool {
+        let list = self.settings.discover.as_ref();
+        member.server.origin == lb_config::Origin::Unlisted
+            && list.is_some_and(|it| it.members == lb_config::ListedMembers::All)
     }
 
     /// Returns true for a former leader that has been replaced, and has not followed its successor yet.

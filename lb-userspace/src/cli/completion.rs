@@ -38,6 +38,16 @@ pub(super) fn complete() {
         .complete();
 }
 
+/// Completes a server, a service or a pool.
+pub(super) fn all_names() -> ArgValueCandidates {
+    ArgValueCandidates::new(|| {
+        [servers(), services(), pools()]
+            .iter()
+            .flat_map(ArgValueCandidates::candidates)
+            .collect()
+    })
+}
+
 /// Returns the names of all services.
 pub(super) fn services() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {

@@ -42,7 +42,7 @@ pub enum Failure {
     #[error(transparent)]
     Request(#[from] RequestError),
     /// No server has this name.
-    #[error("there is no server \"{server}\"; `lb status` lists them")]
+    #[error("there is no server \"{server}\", and no such service or pool; `lb status` lists them")]
     NoServer {
         /// The name as given by the user.
         server: String,

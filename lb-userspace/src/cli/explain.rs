@@ -1,17 +1,18 @@
-//! `lb explain`: why a server is UP or DOWN, and which services use it.
+//! `lb explain`: why a server is UP or DOWN, and which services use it. For a service or a pool,
+//! that of all its servers.
 
 use std::io::{self, Write};
 
-use lb_api::{PoolStatus, ServerStatus, Status, path, printable};
+use lb_api::{PoolStatus, ServerStatus, ServiceStatus, Status, path, printable};
 
-use super::status::server_address;
+use super::status::{print_concern, server_address};
 use super::table::duration;
 use super::{Connection, Failure, client, completion, print_json};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
-    /// The server, as SERVER or POOL/SERVER
-    #[arg(add = completion::servers())]
+    /// A server, as SERVER or POOL/SERVER, or else a service, or else a pool
+    #[arg(value_name = "NAME", add = completion::all_names())]
     server: String,
     #[command(flatten)]
     connection: Connection,
@@ -19,8 +20,20 @@ pub(super) struct Arguments {
 
 pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
     let status: Status = client::fetch(&arguments.connection.socket, path::STATUS)?;
-    let found = find(&status, &arguments.server);
-    if found.is_empty() {
+    let name = arguments.server.as_str();
+    let mut found = find(&status, name);
+    let service = status
+        .services
+        .iter()
+        .find(|it| found.is_empty() && it.name.as_str() == name);
+    let pool = service.map_or(name, |service| service.pool.as_str());
+    let pool = status
+        .pools
+        .iter()
+        .find(|it| found.is_empty() && it.name.as_str() == pool);
+    if let Some(pool) = pool {
+        found.extend(pool.servers.iter().map(|server| (pool, server)));
+    } else if found.is_empty() {
         let server = arguments.server.clone();
         return Err(Failure::NoServer { server });
     }
@@ -28,8 +41,11 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
         let servers: Vec<&ServerStatus> = found.iter().map(|(_, server)| *server).collect();
         print_json(&servers, out)?;
     } else {
+        if let Some(pool) = pool {
+            print_summary(&status, pool, service, out)?;
+        }
         for (pool, server) in found {
-            print(pool, server, out)?;
+            print(pool, server, service, out)?;
         }
     }
     Ok(out.flush()?)
@@ -47,7 +63,51 @@ fn find<'a>(status: &'a Status, server_name: &str) -> Vec<(&'a PoolStatus, &'a S
     servers.collect()
 }
 
-fn print(pool: &PoolStatus, server: &ServerStatus, out: &mut dyn Write) -> io::Result<()> {
+/// Prints the state of a service and of its pool, with the messages that name them.
+fn print_summary(
+    status: &Status,
+    pool: &PoolStatus,
+    service: Option<&ServiceStatus>,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    if let Some(ServiceStatus {
+        name,
+        route,
+        state,
+        since_ms,
+        ..
+    }) = service
+    {
+        let state = state.label(status.table_full);
+        writeln!(
+            out,
+            "service {name}, route {route}: {state} for {}",
+            duration(*since_ms)
+        )?;
+    }
+    let leader = match (&pool.leader, pool.has_roles) {
+        (Some(leader), _) => format!("{leader} leads"),
+        (None, true) => "no leader".to_owned(),
+        (None, false) => "no roles".to_owned(),
+    };
+    writeln!(out, "pool {}: {leader}", pool.name)?;
+    let names = [Some(pool.name.as_str()), service.map(|it| it.name.as_str())];
+    for concern in &status.concerns {
+        let mut words = concern.what.split([' ', '/']);
+        if words.any(|word| names.contains(&Some(word.trim_end_matches([',', '.', ':'])))) {
+            print_concern(concern, out)?;
+        }
+    }
+    Ok(())
+}
+
+/// Prints the explanations of a server. With `service`, omits those about other services.
+fn print(
+    pool: &PoolStatus,
+    server: &ServerStatus,
+    service: Option<&ServiceStatus>,
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let (name, state, since) = (&server.name, server.state, duration(server.since_ms));
     writeln!(
         out,
@@ -55,9 +115,13 @@ fn print(pool: &PoolStatus, server: &ServerStatus, out: &mut dyn Write) -> io::R
         pool.name,
         server_address(server)
     )?;
-    for line in &server.why {
+    let wanted = service
+        .map(|it| format!("service {}:", it.name.without_address()))
+        .unwrap_or_default();
+    let lines = server.why.iter().map(ToString::to_string);
+    for line in lines.filter(|line| line.starts_with(&wanted) || !line.starts_with("service ")) {
         // The text may contain parts of the server's response.
-        writeln!(out, "  {}", printable(&line.to_string()))?;
+        writeln!(out, "  {}", printable(&line))?;
     }
     Ok(())
 }

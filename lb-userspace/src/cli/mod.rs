@@ -147,7 +147,7 @@ enum Command {
     Forget(state::Forget),
     /// Show services, servers, roles, last checks and problems
     Status(status::Arguments),
-    /// Show why a server is UP or DOWN, and which services use it
+    /// Show why a server is UP or DOWN and which services use it; also for a service or a pool
     Explain(explain::Arguments),
     /// Check whether this balancer can serve clients: exit code 0 or 1, for example for keepalived
     Ready(ready::Arguments),

@@ -81,7 +81,6 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
     let urgent = concerns
         .iter()
         .find(|concern| concern.urgency == Urgency::Now);
-    // The lines below have the causes.
     let is_starting = *uptime_ms < START_MS && status.servers().any(|(_, it)| it.check.is_none());
     let state = match (status.failed_feature(), urgent) {
         (Some(_), _) => Some("not ready"),
@@ -91,22 +90,10 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
     if let Some(state) = state {
         write!(out, ", {}", Severity::Bad.paint(state))?;
     }
+    if let Some(headline) = status.headline().filter(|_| !is_starting) {
+        write!(out, ": {}", Severity::Warning.paint(&headline))?;
+    }
     writeln!(out)?;
-    if let Some(error) = log_trouble {
-        writeln!(out, "agent log: {error}")?;
-    }
-    print_connection_log(connection_log.as_ref(), out)?;
-    match proxied {
-        0 => {}
-        1 => writeln!(out, "1 connection is proxied: it ends if this host fails")?,
-        _ => writeln!(
-            out,
-            "{proxied} connections are proxied: they end if this host fails"
-        )?,
-    }
-    for peer in status.all_peers().iter().filter(|peer| peer.connected) {
-        print_peer(peer, out)?;
-    }
     // Agents of older versions only send `problems`.
     if concerns.is_empty() {
         for problem in problems {
@@ -121,6 +108,21 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         .filter(|concern| concern.urgency != Urgency::Note || host_concerns.contains(concern))
     {
         print_concern(concern, out)?;
+    }
+    if let Some(error) = log_trouble {
+        writeln!(out, "agent log: {error}")?;
+    }
+    print_connection_log(connection_log.as_ref(), out)?;
+    match proxied {
+        0 => {}
+        1 => writeln!(out, "1 connection is proxied: it ends if this host fails")?,
+        _ => writeln!(
+            out,
+            "{proxied} connections are proxied: they end if this host fails"
+        )?,
+    }
+    for peer in status.all_peers().iter().filter(|peer| peer.connected) {
+        print_peer(peer, out)?;
     }
     writeln!(out)?;
     print_services(services, *table_full, out)?;
@@ -151,7 +153,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
     Ok(())
 }
 
-fn print_concern(concern: &Concern, out: &mut dyn Write) -> io::Result<()> {
+pub(super) fn print_concern(concern: &Concern, out: &mut dyn Write) -> io::Result<()> {
     let (word, severity) = match concern.urgency {
         Urgency::Now => ("problem", Severity::Bad),
         Urgency::Soon => ("warning", Severity::Warning),
@@ -347,9 +349,16 @@ fn print_pool(pool: &PoolStatus, concerns: &[Concern], out: &mut dyn Write) -> i
     Ok(())
 }
 
-/// Formats the lag. A `!` marks a lag over `max_lag`. A server that is DOWN has no current lag.
+/// Returns the lag, unless the server is DOWN and no longer reports it.
+pub(super) fn current_lag(server: &ServerStatus) -> Option<u64> {
+    server
+        .lag
+        .filter(|_| server.state != ServerState::Down || server.role == lb_api::Role::Replica)
+}
+
+/// Formats the lag. A `!` marks a lag that is too large.
 fn lag(server: &ServerStatus) -> String {
-    match server.lag.filter(|_| server.state != ServerState::Down) {
+    match current_lag(server) {
         Some(lag) if server.lagging => format!("{lag}!"),
         lag => or_dash(lag),
     }

@@ -142,6 +142,16 @@ kv/n1 at 10.0.0.11:8081: UP for 2m05s
   role: it reports ?
 ";
     assert_prints(&agent.lb(&["explain", "n1"]), expected);
+    for (name, start) in [
+        ("kv", "pool kv: n"),
+        ("kv-write", "service kv-write, route leader: serving"),
+    ] {
+        let text = String::from_utf8(agent.lb(&["explain", name]).stdout).unwrap();
+        assert!(
+            text.starts_with(start) && text.contains("kv/n1 at") && text.contains("kv/n3 at"),
+            "{text}"
+        );
+    }
     assert_prints(&agent.lb(&["explain", "kv/n1"]), expected);
     let json = agent.lb(&["explain", "n1", "--json"]);
     let shown: Vec<ServerStatus> = serde_json::from_slice(&json.stdout).unwrap();

@@ -35,6 +35,10 @@ fn failures(pool: &PoolStatus) -> Vec<Failure<'_>> {
             first_code,
             lacks_credentials,
             obstacle(check),
+            (
+                server.is_removed,
+                server.lagging && server.role == crate::Role::Replica,
+            ),
         );
         let failure = failures.entry(cause).or_insert_with(|| Failure {
             servers: Vec::new(),
@@ -48,7 +52,7 @@ fn failures(pool: &PoolStatus) -> Vec<Failure<'_>> {
 
 impl Failure<'_> {
     /// Returns how to fix the servers.
-    fn fix(&self) -> String {
+    fn fix(&self, advice: &lb_config::Advice) -> String {
         let [(server, check), other_servers @ ..] = &self.servers[..] else {
             return String::new();
         };
@@ -57,6 +61,9 @@ impl Failure<'_> {
                 "lb cannot check the servers: {}.",
                 problem.trim_end_matches('.')
             );
+        }
+        if server.is_removed {
+            return "The cluster has removed it: remove it from the configuration, too.".to_owned();
         }
         if self.lacks_credentials {
             return CREDENTIALS_FIX.to_owned();
@@ -82,15 +89,25 @@ impl Failure<'_> {
             );
         }
         if check.http_status == Some(404) {
-            return "It does not know this path: correct the check, or enable the path on the server \
-                    (etcd 3.4: `enable-grpc-gateway: true`)."
-                .to_owned();
+            let fix = advice
+                .unknown_path
+                .as_deref()
+                .unwrap_or("Correct the check, or enable the path on the server.");
+            return format!("It does not know this path. {fix}");
         }
         if check.cause == Some(CheckCause::NotLeader) {
             return "It runs, but does not lead. That is normal for a follower, which is only UP if it \
                     passes `role.replica`.".to_owned();
         }
-        if check.cause == Some(CheckCause::NoRole) && reports_no_role(check) {
+        let is_own_word = check.cause == Some(CheckCause::NoRole)
+            || check.detail.starts_with("unexpected result");
+        if let Some(unfit) = advice.unfit.as_ref().filter(|_| is_own_word) {
+            return unfit.clone();
+        }
+        // An error of a database has no HTTP status.
+        if check.code == "L7STS" && check.http_status.is_none()
+            || check.cause == Some(CheckCause::NoRole) && reports_no_role(check)
+        {
             return "It runs, but cannot serve in this state: see its own status and log."
                 .to_owned();
         }
@@ -109,7 +126,7 @@ pub(super) fn main_fix(pool: &PoolStatus) -> String {
     let main = failures.min_by_key(|failure| Reverse(failure.servers.len()));
     main.map_or_else(
         || "`lb explain SERVER` shows the reason for each server.".to_owned(),
-        |failure| failure.fix(),
+        |failure| failure.fix(&pool.advice),
     )
 }
 
@@ -117,14 +134,13 @@ pub(super) fn main_fix(pool: &PoolStatus) -> String {
 /// check addresses of the leaders of all pools.
 pub(super) fn down_servers(pool: &PoolStatus, leaders: &BTreeSet<SocketAddr>) -> Vec<Concern> {
     let mut failures = failures(pool);
-    // A pool whose check selects the replicas of another pool always lacks the leader.
-    for failure in failures.iter_mut().filter(|_| !pool.has_roles) {
-        failure.servers.retain(|(server, check)| {
-            !(leaders.contains(&server.check_address) && matches!(&*check.code, "L7STS" | "L7RSP"))
-        });
+    for failure in &mut failures {
+        failure
+            .servers
+            .retain(|(server, _)| !server.is_full && !only_leads_elsewhere(pool, server, leaders));
     }
     failures.retain(|failure| !failure.servers.is_empty());
-    // `unchecked_servers` reports the servers that cannot be checked.
+    // `turned_away` reports the servers that cannot be checked.
     failures.retain(|failure| {
         let mut checks = failure.servers.iter().map(|(_, check)| check);
         checks.all(|check| obstacle(check).is_none())
@@ -135,7 +151,7 @@ pub(super) fn down_servers(pool: &PoolStatus, leaders: &BTreeSet<SocketAddr>) ->
         let names: Vec<_> = failure.servers.iter().map(|(server, _)| *server).collect();
         let names = names_in_pool(pool, &names);
         let is_healthy = !failure.lacks_credentials && checks.all(reports_no_role);
-        if without_leader && is_healthy {
+        if without_leader && is_healthy && pool.advice.unfit.is_none() {
             let answers_but_reports = match failure.servers.len() {
                 1 => "answers, but reports",
                 _ => "answer, but report",
@@ -147,14 +163,36 @@ pub(super) fn down_servers(pool: &PoolStatus, leaders: &BTreeSet<SocketAddr>) ->
         let first_code = failure.first_code;
         let first =
             first_code.map_or_else(String::new, |first| format!("; first failure: {first}"));
-        let summary = match &failure.servers[..] {
-            [(_, check)] => format!("{names} is DOWN: {check}{first}."),
-            [(_, check), ..] => format!("{names} are DOWN: {}{first}.", check.code),
-            [] => String::new(),
+        let lagging = failure
+            .servers
+            .iter()
+            .filter(|(it, _)| it.lagging && it.role == crate::Role::Replica);
+        let lag = lagging
+            .filter_map(|(it, _)| it.lag)
+            .max()
+            .map(|lag| pool.advice.lag(lag));
+        let summary = match (&failure.servers[..], lag) {
+            ([_], Some(lag)) => format!("{names} is DOWN, and {lag} behind the leader."),
+            (_, Some(lag)) => format!("{names} are DOWN, and up to {lag} behind the leader."),
+            ([(_, check)], _) => format!("{names} is DOWN: {check}{first}."),
+            ([(_, check), ..], _) => format!("{names} are DOWN: {}{first}.", check.code),
+            ([], _) => String::new(),
         };
-        important_concern(summary, failure.fix())
+        important_concern(summary, failure.fix(&pool.advice))
     });
     concerns.collect()
+}
+
+/// Returns true for the leader of another pool. A pool whose check selects the replicas always lacks it.
+pub(super) fn only_leads_elsewhere(
+    pool: &PoolStatus,
+    server: &ServerStatus,
+    leaders: &BTreeSet<SocketAddr>,
+) -> bool {
+    let code = server.check.as_ref().map(|check| check.code.as_str());
+    !pool.has_roles
+        && leaders.contains(&server.check_address)
+        && matches!(code, Some("L7STS" | "L7RSP"))
 }
 
 impl ServerStatus {

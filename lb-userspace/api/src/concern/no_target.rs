@@ -11,7 +11,7 @@ use crate::{PoolStatus, Role, ServerState, ServerStatus, ServiceState, ServiceSt
 impl Status {
     /// Returns a message for each group of services that have no target for the same reason.
     pub(super) fn services_without_targets(&self) -> Vec<Concern> {
-        let mut causes: BTreeMap<(bool, (String, String)), Vec<&str>> = BTreeMap::new();
+        let mut causes: BTreeMap<(bool, (String, String)), Vec<&ServiceStatus>> = BTreeMap::new();
         let has_no_target = |service: &&ServiceStatus| service.state == ServiceState::NoTarget;
         for service in self.configured_services().filter(has_no_target) {
             let pool = self.pool(&service.pool);
@@ -22,7 +22,7 @@ impl Status {
             let cause = cause.unwrap_or_else(|| unknown_cause(service));
             let has_queue = service.queue.is_some() && !service.queues_only_if_full;
             let services = causes.entry((has_queue, cause)).or_default();
-            services.push(service.name.as_str());
+            services.push(service);
         }
         let concerns = causes.into_iter().map(|((has_queue, cause), services)| {
             let (reason, fix) = cause;
@@ -32,10 +32,34 @@ impl Status {
                 (true, 1) => "has no server, so new connections wait",
                 (true, _) => "have no server, so new connections wait",
             };
-            let services = join_names(&services);
-            urgent_concern(format!("{services} {effect}: {reason}."), fix)
+            let history = self.history(&services);
+            let services = join_names(&Vec::from_iter(services.iter().map(|it| it.name.as_str())));
+            urgent_concern(format!("{services} {effect}: {reason}.{history}"), fix)
         });
         concerns.collect()
+    }
+
+    /// Returns since when these services of one pool have had no server, and which one led last.
+    fn history(&self, services: &[&ServiceStatus]) -> String {
+        let seconds = services
+            .iter()
+            .map(|it| it.since_ms / 1000)
+            .max()
+            .filter(|&it| it > 0);
+        let since = seconds.map(|it| {
+            format!(
+                " That began {} ago.",
+                humantime::format_duration(std::time::Duration::from_secs(it))
+            )
+        });
+        let pool = services
+            .first()
+            .and_then(|it| self.pool(&it.pool))
+            .filter(|it| it.leader.is_none());
+        let last = pool
+            .and_then(|it| it.last_leader.as_ref())
+            .map(|name| format!(" The last leader was {name}."));
+        since.into_iter().chain(last).collect()
     }
 
     /// Returns why a service has no target, and how to fix it.
@@ -92,15 +116,13 @@ impl Status {
         }
         if needs_leader {
             let mut advice = leader_advice(pool);
-            if pool
+            let claims = pool
                 .servers
                 .iter()
-                .filter(|server| server.role == Role::Leader)
-                .count()
-                > 1
-            {
-                advice += " If each of them should get clients, as with shards, write a pool for each, \
-                           or a check of the leader's path with route = \"any\".";
+                .filter(|server| server.role == Role::Leader);
+            // Shards have never had a single leader.
+            if pool.last_leader.is_none() && claims.count() > 1 {
+                advice += " If they are shards, write a pool for each.";
             }
             return (format!("{name} has no leader"), advice);
         }

@@ -313,7 +313,7 @@ fn the_fix_for_a_service_without_a_server_is_not_repeated() {
 #[test]
 fn servers_that_cannot_be_checked_are_reported_with_the_reason_and_not_as_down() {
     let reason = "lb has reached its limit of 256 open files; raise it (LimitNOFILE=)";
-    let check = json!({ "code": NOT_CHECKED, "detail": reason, "took_ms": 0, "ago_ms": 1 });
+    let check = json!({ "code": crate::NOT_CHECKED, "detail": reason, "took_ms": 0, "ago_ms": 1 });
     let servers = json!([
         server("n1", "UP", check.clone()),
         server("n2", "DOWN", check),
@@ -330,7 +330,8 @@ fn servers_that_cannot_be_checked_are_reported_with_the_reason_and_not_as_down()
 
 #[test]
 fn servers_without_a_first_check_are_reported_as_down() {
-    let check = json!({ "code": NOT_CHECKED, "detail": "no CAs", "took_ms": 0, "ago_ms": 1 });
+    let check =
+        json!({ "code": crate::NOT_CHECKED, "detail": "no CAs", "took_ms": 0, "ago_ms": 1 });
     let texts = texts(&status(json!([server("n1", "DOWN", check)]), json!({})));
     assert!(
         texts[1].ends_with("Servers are DOWN until their checks pass."),
@@ -341,7 +342,7 @@ fn servers_without_a_first_check_are_reported_as_down() {
 #[test]
 fn the_effects_of_an_interface_that_is_down_are_not_reported() {
     let problem = "the interface eth0 is down";
-    let check = json!({ "code": NOT_CHECKED, "detail": problem, "took_ms": 0, "ago_ms": 1 });
+    let check = json!({ "code": crate::NOT_CHECKED, "detail": problem, "took_ms": 0, "ago_ms": 1 });
     let mut server = server("n1", "UP", check);
     server["unreachable"] = "the host has no route to it".into();
     assert_eq!(

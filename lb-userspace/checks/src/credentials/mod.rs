@@ -20,6 +20,7 @@ use lb_config::{
 };
 pub use pem::FileError;
 pub use tls_error::explain_tls_error;
+pub(crate) use tls_error::is_about_client_certificate;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{self, ClientConfig, ServerConfig};

@@ -68,6 +68,11 @@ fn list_names(presented: &[String]) -> String {
     }
 }
 
+/// Returns true if an explanation says that the server demands another certificate from `lb`.
+pub(crate) fn is_about_client_certificate(explanation: &str) -> bool {
+    explanation.contains("client certificate") && !explanation.contains("HandshakeFailure")
+}
+
 /// Explains the alert with which the server closed the connection.
 fn explain_alert(alert: AlertDescription) -> String {
     match alert {

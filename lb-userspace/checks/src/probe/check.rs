@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -23,6 +23,7 @@ use super::peer::Peer;
 use super::stream::Stream;
 use super::tcp::{ANSWER_MAX, ExchangeResult, exchange};
 use super::{close, http_check, identity, role_report, tls_hint};
+use crate::credentials::is_about_client_certificate;
 
 /// Maximum delay between the deadline of a check and the moment at which the timeout is noticed.
 /// After a longer delay, the timeout is attributed to this host and not to the server.
@@ -35,10 +36,8 @@ pub struct CheckSettings {
     role: Option<RoleCheck>,
     identity: Option<IdentityCheck>,
     max_timer_delay: Duration,
-    /// True if a leader was asked for the replicas' path. That happens once, in case it hangs.
-    pub(super) has_asked_leader: AtomicBool,
-    /// True if it has failed that path.
-    pub(super) paths_exclude: AtomicBool,
+    /// True if a server has passed a check, so these settings are right.
+    has_passed: AtomicBool,
 }
 
 impl CheckSettings {
@@ -49,8 +48,7 @@ impl CheckSettings {
             role: pool.role.clone(),
             identity: pool.identity.clone(),
             max_timer_delay: MAX_TIMER_DELAY,
-            has_asked_leader: AtomicBool::new(false),
-            paths_exclude: AtomicBool::new(false),
+            has_passed: AtomicBool::new(false),
         }
     }
 
@@ -61,6 +59,43 @@ impl CheckSettings {
             max_timer_delay: Duration::MAX,
             ..self
         }
+    }
+
+    /// Adds the hint that the server may use TLS. After a passed check, a connection that ends without
+    /// an answer has another cause.
+    fn add_tls_hint(&self, result: CheckResult, answer_start: &[u8]) -> CheckResult {
+        match self.check.tls.is_some() || answer_start.is_empty() && self.has_passed.load(Relaxed) {
+            true => result,
+            false => tls_hint::add_tls_hint(&self.check.kind, result, answer_start),
+        }
+    }
+
+    /// Returns the result for a failure that only shows that the server has begun to turn the checks
+    /// away. The status of a path that the operator tests is the server's answer, as for HAProxy.
+    fn as_rejection(
+        &self,
+        (outcome, detail): (Outcome, &str),
+        found: &Findings,
+    ) -> Option<CheckResult> {
+        let role = found
+            .role
+            .as_ref()
+            .filter(|_| outcome == Outcome::UnexpectedContent);
+        let says_nothing = role.is_some_and(|it| *it == RoleReport::default());
+        let (outcome, fix) = match (outcome, found.http_status.filter(|_| says_nothing)) {
+            _ if !self.has_passed.load(Relaxed) => return None,
+            (Outcome::TlsFailed, _) if is_about_client_certificate(detail) => (
+                Outcome::LoginRejected,
+                "renew the certificate of the checks",
+            ),
+            (_, Some(401 | 403)) => (Outcome::LoginRequired, "give the pool a valid `login`"),
+            (_, Some(429)) => (
+                Outcome::TooManyConnections,
+                "increase the server's limit for one client address",
+            ),
+            _ => return None,
+        };
+        Some((outcome, format!("{detail}; {fix}")))
     }
 
     /// Changes a timeout to [`Outcome::NotChecked`] if it was noticed too late: this host had no CPU
@@ -86,7 +121,6 @@ pub struct Check {
     database: Option<Arc<Database>>,
     /// The connection of an HTTP check, if it may stay open between checks.
     kept: Option<Arc<KeptConnection>>,
-    last_role: Option<Role>,
     settings: Arc<CheckSettings>,
 }
 
@@ -102,7 +136,8 @@ pub struct Findings {
     pub http_status: Option<u16>,
     pub identity: Identity,
     pub is_last_resort: bool,
-    last_role: Option<Role>,
+    /// How a new login has failed, if the check has passed in an open session.
+    new_login: Option<Outcome>,
     settings: Option<Arc<CheckSettings>>,
 }
 
@@ -121,11 +156,6 @@ impl Findings {
         }
         let last_resort = settings.check.last_resort.as_ref();
         self.is_last_resort = last_resort.is_some_and(|condition| condition.matches(answer));
-    }
-
-    /// Returns the role that the last check has found, unless something suggests a change.
-    pub fn last_role(&self) -> Option<(Role, Arc<CheckSettings>)> {
-        self.last_role.zip(self.settings.clone())
     }
 
     pub fn needs_identity(&self) -> bool {
@@ -157,25 +187,20 @@ impl Check {
         Self {
             database: Database::new(&settings.check, &peer).map(Arc::new),
             kept: None,
-            last_role: None,
+
             server: peer,
             service_address: has_check_address.then_some(server.address),
             settings: Arc::clone(settings),
         }
     }
 
-    /// Lets an HTTP check keep its connection for the next checks. With false, closes that connection.
+    /// Lets a check with `keep_alive` keep its connection for the next checks. With false, closes that connection.
     pub fn allow_keeping(&mut self, is_allowed: bool) {
         if !is_allowed {
             self.kept = None;
-        } else if matches!(self.settings.check.kind, CheckKind::Http { .. }) {
+        } else if self.settings.check.keep_alive {
             self.kept.get_or_insert_default();
         }
-    }
-
-    /// Notes the role that the last check has found.
-    pub fn expect(&mut self, role: Role) {
-        self.last_role = Some(role);
     }
 
     /// Returns the connection to the server, if it is a database.
@@ -197,7 +222,7 @@ impl Check {
     pub fn no_findings(&self) -> Findings {
         Findings {
             settings: Some(Arc::clone(&self.settings)),
-            last_role: self.last_role,
+
             ..Findings::default()
         }
     }
@@ -260,10 +285,13 @@ impl Check {
         };
         let (mut outcome, mut detail) = self.settings.attribute_delay((outcome, detail), deadline);
         if outcome == Outcome::AnswerTimeout && Box::pin(self.is_alive()).await {
-            (outcome, detail) = (
-                Outcome::TooManyConnections,
-                format!("it is alive, but busy: {detail}"),
-            );
+            (outcome, detail) = (Outcome::Busy, format!("it is alive, but busy: {detail}"));
+        }
+        if outcome.passed() {
+            self.settings.has_passed.store(true, Relaxed);
+        } else if let Some(rejection) = self.settings.as_rejection((outcome, &detail), &found) {
+            (outcome, detail) = rejection;
+            found.role = None;
         }
         if let Some(kept) = self.kept.as_ref().filter(|_| !outcome.passed()) {
             kept.forget();
@@ -283,7 +311,7 @@ impl Check {
             http_status: found.http_status,
             began: started.into_std(),
             took: started.elapsed(),
-            service: service_outcome,
+            service: service_outcome.or(found.new_login),
         }
     }
 
@@ -424,16 +452,21 @@ impl Check {
             Ok(Err(
                 error @ (RequestError::LoginRejected(_) | RequestError::CertificateHasName),
             )) => (Outcome::LoginRejected, error.to_string()),
+            Ok(Err(error @ RequestError::NoToken(_))) => {
+                (Outcome::UnexpectedStatus, error.to_string())
+            }
             Ok(Err(error)) => (
                 Outcome::InvalidAnswer,
                 format!("{error}: {}", self.server.quote_line(&answer_start)),
             ),
-            Err(_) => self.answer_timeout(&answer_start),
+            Err(_) => {
+                if let Some(token) = self.server.token() {
+                    token.forget();
+                }
+                self.answer_timeout(&answer_start)
+            }
         };
-        match self.settings.check.tls.is_some() {
-            true => result,
-            false => tls_hint::add_tls_hint(&self.settings.check.kind, result, &answer_start),
-        }
+        self.settings.add_tls_hint(result, &answer_start)
     }
 
     /// Returns the result for an incomplete answer after the timeout.
@@ -476,7 +509,7 @@ impl Check {
                     session.mark_as_reused();
                 }
                 let interval = self.settings.check.interval;
-                if (self.kept.as_ref()).is_some_and(|kept| kept.is_wanted(usage, interval)) {
+                if self.kept.is_some() && usage.allows_another(interval) {
                     session.keep_connection();
                 }
                 let settings = (kind, self.settings.role.as_ref());
@@ -544,16 +577,10 @@ impl Check {
         };
         let response = match database.check(queries, deadline).await {
             Ok(response) => response,
-            Err(result) if self.settings.check.tls.is_some() => return result,
-            Err(result) => return tls_hint::add_tls_hint(&self.settings.check.kind, result, &[]),
+            Err(result) => return self.settings.add_tls_hint(result, &[]),
         };
         let (outcome, detail) = self.check_results(response.to_object(), expect, found);
-        if outcome.passed() && response.has_hung_login {
-            return (
-                Outcome::UnexpectedContent,
-                "open sessions work, but a new login gets no answer".to_owned(),
-            );
-        }
+        found.new_login = response.new_login.filter(|_| outcome.passed());
         let parts = [detail].into_iter().chain(response.warnings);
         let parts: Vec<String> = parts.filter(|part| !part.is_empty()).collect();
         (outcome, parts.join("; "))
@@ -598,14 +625,8 @@ impl Check {
             return (Outcome::Answered, String::new());
         };
         let (conditions, headers) = ((leader, replica.as_ref()), HeaderMap::new());
-        let (report, result) = role_report::evaluate(
-            &self.server,
-            check,
-            conditions,
-            "the answer",
-            &headers,
-            answer,
-        );
+        let (report, result) =
+            role_report::evaluate(&self.server, check, conditions, "it", &headers, answer);
         found.role = Some(report);
         result
     }

@@ -16,7 +16,7 @@ use hyper::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, HeaderValue, USER_A
 use hyper::{HeaderMap, Method, StatusCode};
 pub use kept::{KeptConnection, Usage};
 use lb_config::RoleRequest;
-use response::{Framing, HEADERS_MAX, ResponseReader};
+use response::{HEADERS_MAX, ResponseReader};
 use rustix::net::sockopt::set_tcp_user_timeout;
 use thiserror::Error;
 pub use token::Token;
@@ -61,6 +61,9 @@ pub enum RequestError {
     /// The server does not accept the pool's `login`.
     #[error("login rejected ({0}); correct `login`, or the permissions of its user or token")]
     LoginRejected(String),
+    /// The server has not rejected the login, but gives no token either.
+    #[error("it takes no login now ({0})")]
+    NoToken(String),
     /// etcd does not accept the client certificate for requests over HTTP.
     #[error(
         "login rejected: etcd needs a client certificate without a CN; create it with `openssl req -subj /O=lb`"
@@ -136,8 +139,6 @@ pub struct Session<'a> {
     answer_start: &'a mut Vec<u8>,
     /// True if the connection stays open after the last request.
     keeps_connection: bool,
-    /// True while all answers allow keeping a connection between checks.
-    can_keep: bool,
     /// True while the connection is that of an earlier check.
     is_kept: bool,
 }
@@ -158,7 +159,7 @@ impl<'a> Session<'a> {
             connection: Some(Connection { stream, is_reused }),
             answer_start,
             keeps_connection: false,
-            can_keep: true,
+
             is_kept: false,
         }
     }
@@ -187,15 +188,13 @@ impl<'a> Session<'a> {
     /// A firewall may forget that connection. So a request that is not acknowledged within half of the
     /// check's timeout is repeated on a new one. The kernel of a slow server acknowledges it.
     pub fn end_or_keep(mut self, kept: &KeptConnection, usage: Usage, check_timeout: Duration) {
-        if self.can_keep {
-            let connection = self.connection.take_if(|_| self.keeps_connection);
-            if let Some(new) = connection.as_ref().filter(|_| !self.is_kept) {
+        if let Some(Connection { stream, .. }) = self.connection.take_if(|_| self.keeps_connection)
+        {
+            if !self.is_kept {
                 let milliseconds = u32::try_from(check_timeout.as_millis() / 2).unwrap_or_default();
-                let _ = set_tcp_user_timeout(new.stream.tcp(), milliseconds);
+                let _ = set_tcp_user_timeout(stream.tcp(), milliseconds);
             }
-            kept.keep(connection.map(|connection| (connection.stream, usage)));
-        } else {
-            kept.forget();
+            kept.keep(stream, usage);
         }
         self.end();
     }
@@ -209,7 +208,7 @@ impl<'a> Session<'a> {
         match (&result, self.peer.token()) {
             (Err(RequestError::LoginRejected(_)), Some(token)) => {
                 // Boxed, because this future is large and rarely needed.
-                Box::pin(token.renew(self)).await?;
+                Box::pin(token.renew(self.peer)).await?;
                 Box::pin(self.send_once(check_request)).await
             }
             _ => result,
@@ -257,8 +256,6 @@ impl<'a> Session<'a> {
         }
         let mut reader = ResponseReader::start(&mut stream, self.answer_start).await?;
         let (mut head, framing) = reader.read_head(check_request.method).await?;
-        self.can_keep &=
-            head.is_http_1_1 && framing != Framing::Close && kept::is_event_driven(&head);
         let body = match check_request.needs_body {
             true => Some(reader.read_body(framing).await?),
             false => timeout(SPARE_BODY_TIME, reader.read_body(framing))
@@ -334,15 +331,13 @@ impl<'a> Session<'a> {
                 write!(request, "{spelling}: {value}\r\n")?;
             }
         }
-        let token = self.peer.token().and_then(Token::value);
         for (name, value) in configured_headers {
-            let value = token
-                .as_ref()
-                .filter(|_| name == AUTHORIZATION)
-                .unwrap_or(value);
-            if name == AUTHORIZATION && self.peer.token().is_some_and(|it| it.path == path) {
-                continue;
-            }
+            let value = match self.peer.token().filter(|_| name == AUTHORIZATION) {
+                // etcd would log a Basic header, with the password, as an invalid token.
+                Some(token) => token.value().filter(|_| token.path != path),
+                None => Some(value.clone()),
+            };
+            let Some(value) = value else { continue };
             let line = [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"];
             request.extend(line.concat());
         }
@@ -365,7 +360,6 @@ struct Head {
     /// True if the connection can be used again.
     keep_alive: bool,
     is_http_1_1: bool,
-    has_lowercase_names: bool,
 }
 
 /// Converts the header fields. Returns `None` if one is invalid.

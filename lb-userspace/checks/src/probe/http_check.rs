@@ -1,7 +1,6 @@
 //! The requests of an HTTP health check: its own path, the role, and the tests for replicas.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use hyper::StatusCode;
 use lb_config::{
@@ -66,14 +65,12 @@ pub async fn run(
         return Ok(result);
     };
     let (outcome, detail) = match &check.source {
-        RoleSource::Paths {
-            leader,
-            replica: None,
-        } => find_first_role(peer, session, check, &[(leader, Role::Leader)], found).await?,
-        RoleSource::Paths {
-            leader,
-            replica: Some(replica),
-        } => find_role_by_path(peer, session, check, (leader, replica), found).await?,
+        RoleSource::Paths { leader, replica } => {
+            // The leader's path decides if a server passes both.
+            let replica = replica.iter().map(|page| (page, Role::Replica));
+            let pages = Vec::from_iter([(leader, Role::Leader)].into_iter().chain(replica));
+            find_first_role(peer, session, check, &pages, found).await?
+        }
         RoleSource::Answer {
             page: Some(page),
             leader,
@@ -155,43 +152,6 @@ fn check_page(
         }
     }
     (Outcome::Answered, status_text)
-}
-
-/// Determines the role by the two paths. The leader's path decides if a server passes both.
-///
-/// A replica saves the request for that path once the pool's leader has failed the other one.
-async fn find_role_by_path(
-    peer: &Peer,
-    session: &mut impl Client,
-    check: &RoleCheck,
-    (leader, replica): (&RolePage, &RolePage),
-    found: &mut Findings,
-) -> Result<CheckResult, RequestError> {
-    let pages = [(leader, Role::Leader), (replica, Role::Replica)];
-    match found.last_role() {
-        Some((Role::Replica, pool)) if pool.paths_exclude.load(Relaxed) => {
-            let status = found.http_status;
-            let result = find_first_role(peer, session, check, &pages[1..], found).await?;
-            if result.0.passed() {
-                return Ok(result);
-            }
-            found.http_status = status;
-        }
-        // The last check and this one show that the server has led at the time of this request.
-        Some((Role::Leader, pool)) if !pool.has_asked_leader.swap(true, Relaxed) => {
-            let passes = passes(session, replica).await;
-            let result = find_first_role(peer, session, check, &pages, found).await?;
-            let leads = found
-                .role
-                .as_ref()
-                .is_some_and(|it| it.role == Role::Leader);
-            pool.paths_exclude
-                .store(leads && matches!(passes, Ok(false)), Relaxed);
-            return Ok(result);
-        }
-        _ => {}
-    }
-    find_first_role(peer, session, check, &pages, found).await
 }
 
 /// Requests the `pages` until one returns status 200 and meets its condition, if it has one.

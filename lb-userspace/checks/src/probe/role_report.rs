@@ -158,7 +158,9 @@ pub fn evaluate(
 ) -> (RoleReport, CheckResult) {
     let role = find_role(check, conditions, answer);
     let role_result = match role {
-        Role::Leader | Role::Replica => (Outcome::Answered, format!("{role} by {name}")),
+        Role::Leader | Role::Replica => {
+            (Outcome::Answered, format!("{name} reports the role {role}"))
+        }
         Role::Unknown => {
             let missing_role = describe_missing_role(peer, conditions, answer);
             let detail = format!("{name} reports neither leader nor replica: {missing_role}");

@@ -254,12 +254,7 @@ impl Runner {
         // A check is requested after a client has failed, so it must test a new connection.
         let may_keep = has_room && !checked_server.schedule.is_urgent();
         checked_server.check.allow_keeping(may_keep);
-        let mut check = checked_server.check.clone();
-        if let Some((_, Some(report))) = &checked_server.last_result
-            && !checked_server.schedule.is_urgent()
-        {
-            check.expect(report.role);
-        }
+        let check = checked_server.check.clone();
         let connections = check.connections();
         // The last quarter of the connections is for the leader decision.
         let max_connections = match check.finds_role() {

@@ -37,6 +37,9 @@ pub struct Check {
     pub alive_path: Option<String>,
     /// The HTTP path that exchanges the login for a token, as in etcd.
     pub login_path: Option<String>,
+    /// True if an HTTP check keeps its connection for the next few checks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keep_alive: bool,
     /// Whether checks begin with a header of the PROXY protocol. For the default, see
     /// [`Pool::check_proxy_version`](super::Pool::check_proxy_version).
     pub send_proxy: Option<bool>,
@@ -106,6 +109,7 @@ impl Check {
             last_resort: None,
             alive_path: None,
             login_path: None,
+            keep_alive: false,
             send_proxy: None,
             interval: Self::INTERVAL,
             fast_interval: Self::default_fast_interval(Self::INTERVAL),

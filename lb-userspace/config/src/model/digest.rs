@@ -82,6 +82,7 @@ fn use_words_of_0_3(file: &mut Table) {
         for (key, value) in keys.iter_mut() {
             match (key.as_str(), value.as_str()) {
                 ("quiet_time", Some("auto")) => *value = "50ms".into(),
+                ("check", _) => _ = value.as_table_mut().map(|check| check.remove("keep_alive")),
                 ("on_change", Some("move-idle")) => *value = "move".into(),
                 _ => {}
             }

@@ -51,5 +51,5 @@ pub use role::{Evidence, ReplicaTest, RoleCheck, RolePage, RoleRequest, RoleSour
 pub use secrets::Secrets;
 pub use service::{Pause, QuietTime, Service};
 pub use sessions::{SessionState, Sessions};
-pub use system::{InitHints, MemberSearch, System};
+pub use system::{Advice, InitHints, MemberSearch, System};
 pub use web::{Certificate, HaproxySocket, StatisticsPage, Web};

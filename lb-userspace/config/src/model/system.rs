@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 /// The name and the text of each file in `systems`.
@@ -42,9 +42,37 @@ pub struct System {
     /// Further defaults for the services with a route. The key `route` replaces that route.
     #[serde(default)]
     pub route: BTreeMap<String, Table>,
+    /// What `lb status` tells the operator.
+    #[serde(default)]
+    pub advice: Advice,
     /// What `lb init` needs to know.
     #[serde(default)]
     pub init: InitHints,
+}
+
+/// The parts of messages that depend on the system.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Advice {
+    /// What to do if no server claims to lead.
+    pub no_leader: Option<String>,
+    /// Why a server may answer, and still fail its check.
+    pub unfit: Option<String>,
+    /// What to do after the status 404.
+    pub unknown_path: Option<String>,
+    /// The unit of the lag, such as `bytes`.
+    pub lag_unit: Option<String>,
+}
+
+impl Advice {
+    /// Returns a lag with its unit, if that is known.
+    pub fn lag(&self, lag: u64) -> String {
+        match self.lag_unit.as_deref() {
+            Some("bytes") if lag >= 10_000_000 => format!("{} MB", lag / 1_000_000),
+            Some(unit) => format!("{lag} {unit}"),
+            None => lag.to_string(),
+        }
+    }
 }
 
 /// How `lb init` recognizes a system, and what it tells the operator. In the texts, `{user}` is the

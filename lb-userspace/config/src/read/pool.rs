@@ -126,6 +126,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
             kubernetes,
             servers,
             host_servers,
+            advice: Default::default(),
         },
         role_key,
         has_system: system.is_some(),

@@ -11,7 +11,7 @@ use crate::agent::Agent;
 use crate::event::{CheckReport, Role};
 use crate::fate::Fate;
 use crate::pool::Pool;
-use crate::pool::member::{LEAVING, Member};
+use crate::pool::member::{LEAVING, Member, Proof};
 use crate::pool::route::{RouteCandidate, Usability};
 use crate::pool::suspicion::FULL_BACKLOG_GRACE;
 use crate::server::circuit::Circuit;
@@ -164,6 +164,9 @@ fn health(pool: &Pool, member: &Member) -> String {
             "checks: only the service port does not answer, so its listen queue may be full; open \
              connections continue for at least {FULL_BACKLOG_GRACE:?}"
         ),
+        Phase::Up { .. } if member.is_full() => {
+            "checks: it takes no new clients now; open connections continue".to_owned()
+        }
         Phase::Up { failures: 0 } => "checks: UP".to_owned(),
         Phase::Up { failures } => {
             format!("checks: UP; {failures} failed in a row, DOWN after {fall}")
@@ -185,12 +188,16 @@ fn role(pool: &Pool, member: &Member) -> Option<String> {
         Role::Leader if leader_address != Some(member.server.address) => ", which is not accepted",
         Role::Leader | Role::Replica | Role::Unknown => "",
     };
-    let lag = member.lag.map(|lag| match pool.is_lagging(member) {
+    let lag = member.lag.map(|lag| pool.settings.advice.lag(lag));
+    let lag = lag.map(|lag| match pool.is_lagging(member) {
         true => format!(", lag {lag}, too large for reads"),
         false => format!(", lag {lag}"),
     });
     let (term, lag) = (term.unwrap_or_default(), lag.unwrap_or_default());
-    let claim = report.role.claim_text();
+    let claim = match pool.fails_with_lag(member) {
+        true => "it replicates, but fails the check for replicas".to_owned(),
+        false => report.role.claim_text(),
+    };
     Some(format!("role: {claim}{term}{rejection}{lag}"))
 }
 
@@ -270,6 +277,9 @@ pub(super) fn why_unused(
         (Usability::NoWeight, _) => "its agent check reports weight 0",
         (Usability::Up, _) if candidate.suspect_leader => {
             "its role is in doubt; open connections continue"
+        }
+        (Usability::Up, _) if member.proof == Proof::Presumed => {
+            "no check has passed since it has returned"
         }
         (Usability::Up, _) if candidate.rejects_clients => {
             "it accepts no connections; open connections continue"

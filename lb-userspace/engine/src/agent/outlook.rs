@@ -75,7 +75,10 @@ impl Agent {
                         && member.role() == Role::Leader
                         && member.phase.is_up();
                 }
-                Some((report, _)) => reach.is_refused |= report.outcome == Outcome::Refused,
+                Some((report, _)) => {
+                    reach.is_refused |=
+                        report.outcome == Outcome::Refused || report.outcome.is_rejection()
+                }
             }
         }
         reach

@@ -274,6 +274,10 @@ impl Agent {
             }
             status.lagging = pool.is_lagging(member) && member.role() != crate::event::Role::Leader
                 || member.verdict.has_other_data();
+            if pool.fails_with_lag(member) {
+                (status.role, status.lagging) = (Role::Replica, true);
+            }
+            status.is_removed = pool.has_removed(member);
             status.refusal = pool.refusal(index);
             status.warmth = pool.slow_start_percent(member);
             let address = member.server.address.ip();
@@ -293,6 +297,9 @@ impl Agent {
             leader_changes: 0,
             without_leader_ms: 0,
             has_roles: pool.has_roles(),
+            last_leader: pool.record.leader.clone().filter(|_| pool.has_roles()),
+            is_blind: pool.is_blind(),
+            advice: (*pool.settings.advice).clone(),
             checks: pool.checks.clone(),
             problem: pool.problem(),
             note: pool.note(),
@@ -346,6 +353,12 @@ fn server_status(member: &Member, now: Instant) -> ServerStatus {
         why: Vec::new(),
         unreachable: None,
         refusal: None,
+        is_full: member.is_full(),
+        rejects_login: member
+            .last_check
+            .as_ref()
+            .is_some_and(|(it, _)| it.shows_rejected_login()),
+        is_removed: false,
     }
 }
 

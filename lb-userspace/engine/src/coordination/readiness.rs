@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use lb_api::{
-    Fitness, Grade, LinkFailure, PeerStatus, ServerStatus, ServiceState, Standing, Status,
-    is_answer,
+    Fitness, Grade, LinkFailure, PeerStatus, ServerState, ServerStatus, ServiceState, Standing,
+    Status, is_answer,
 };
 
 use super::standing::{Observation, Rating};
@@ -207,13 +207,17 @@ impl Question<'_> {
     }
 
     fn lacks_servers(&self) -> bool {
-        let mut checks = self
-            .status
-            .servers()
-            .filter_map(|(_, server)| server.check.as_ref());
+        // Another balancer most likely has the same login, so giving up the VIP would only stop the clients.
+        let answers = |server: &ServerStatus| {
+            server.rejects_login && server.state != ServerState::Down
+                || server
+                    .check
+                    .as_ref()
+                    .is_some_and(|check| is_answer(&check.code))
+        };
         let is_rated = |standing: &Standing| standing.fitness.grade == Grade::NoServer;
         self.status.standing.as_ref().is_some_and(is_rated)
-            || !checks.any(|check| is_answer(&check.code)) && !self.are_all_pools_paused()
+            || !self.status.servers().any(|(_, it)| answers(it)) && !self.are_all_pools_paused()
     }
 
     /// Names a service of which the balancer tells its peers that it has no target.

@@ -19,7 +19,12 @@ impl Pool {
             (Role::Leader, Some(_)) if self.is_leader(index) => {
                 self.leader_position = role.position
             }
-            (Role::Replica, Some(position)) if role.lag.is_none() => {
+            // Patroni refuses the role of a replica that lags, but still reports its position.
+            (Role::Replica | Role::Unknown, Some(position))
+                if role.lag.is_none()
+                    && (role.role == Role::Replica
+                        || self.evidence() == Some(lb_config::Evidence::Lock)) =>
+            {
                 let is_comparable = report.identity.cluster == self.record.cluster;
                 let leader = self.leader_position.filter(|_| is_comparable);
                 role.lag = Some(leader.unwrap_or(0).saturating_sub(position));

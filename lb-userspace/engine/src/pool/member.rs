@@ -22,6 +22,16 @@ use crate::verdict::{Reason, Usability, Verdict};
 /// Why a server with `is_leaving` is drained.
 pub(crate) const LEAVING: &str = "its pod is terminating or not ready";
 
+/// What shows that a server can work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Proof {
+    /// It has passed no check.
+    None,
+    Passed,
+    /// It is back after a failure, but turns the checks away.
+    Presumed,
+}
+
 /// A server of a pool.
 #[derive(Clone, Debug)]
 pub struct Member {
@@ -79,6 +89,8 @@ pub struct Member {
     pub(crate) first_check_error: Option<String>,
     /// True if `last_checked` is too long ago, because this host cannot check the server.
     pub(crate) is_overdue: bool,
+    /// What its checks have shown in this agent.
+    pub(crate) proof: Proof,
     /// First failed check since the last passed one, and when it ended.
     pub(crate) first_failed_check: Option<(CheckReport, Instant)>,
     /// When the last watch message with a role arrived.
@@ -130,6 +142,7 @@ impl Member {
             failed_checks: 0,
             first_check_error: None,
             is_overdue: false,
+            proof: Proof::None,
             first_failed_check: None,
             last_watch_message: None,
             check_requested: false,
@@ -196,6 +209,13 @@ impl Member {
         self.last_check
             .as_ref()
             .is_some_and(|(report, _)| report.outcome.passed())
+    }
+
+    /// Returns true if it runs, but takes no new client now.
+    pub(crate) fn is_full(&self) -> bool {
+        self.last_check
+            .as_ref()
+            .is_some_and(|(report, _)| report.shows_full_server())
     }
 
     /// Returns what its checks show, if they alone make it DOWN.
@@ -332,7 +352,11 @@ impl Member {
             // Scripts for HAProxy wait for UP after they have enabled a server, whatever its weight.
             (_, Usability::NoWeight) if self.server.weight == 0 => ServerState::Up,
             (_, Usability::Draining | Usability::NoWeight) => ServerState::Drain,
-            (_, Usability::Up) if self.circuit.is_tripped() || self.suspicion.is_overloaded() => {
+            (_, Usability::Up)
+                if self.circuit.is_tripped()
+                    || self.suspicion.is_overloaded()
+                    || self.is_full() =>
+            {
                 ServerState::Down
             }
             (_, Usability::Up) if self.server.is_leaving => ServerState::Drain,

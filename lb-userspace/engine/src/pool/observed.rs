@@ -12,9 +12,9 @@ use crate::action::Action;
 use crate::event::{
     CheckReport, ClientFailure, Outcome, Role, RoleReport, SentinelLeader, WatchReport,
 };
+use crate::pool::member::Proof;
 use crate::pool::suspicion::{Suspicion, WATCHED_LEADER_GRACE, row_of_failure};
 use crate::server::agent_check::AgentReport;
-use crate::server::health::Phase;
 use crate::server::slow_start::SlowStart;
 
 impl Pool {
@@ -90,7 +90,6 @@ impl Pool {
     /// If this host could not check the server, the server keeps its state. It also keeps its role,
     /// unless the report contradicts the role. If this was its first check, it stays unchecked:
     /// [`Pool::expire`] limits the time for which the leader decision waits for it.
-    /// A server that rejects the check keeps its state, too, but is DOWN if it never had one.
     pub fn record_check(
         &mut self,
         now: Instant,
@@ -143,7 +142,7 @@ impl Pool {
         let has_answer = evidence.is_some() || report.outcome.is_rejection();
         member.check_requested &= !has_answer && member.is_unchecked();
         if passed {
-            member.first_failed_check = None;
+            (member.first_failed_check, member.proof) = (None, Proof::Passed);
             member.record_last_resort(now, &report);
             // A server that has refused connections has most likely restarted, even if it was back
             // before it became DOWN.
@@ -180,8 +179,8 @@ impl Pool {
                 false => member.phase,
             };
             self.set_phase(now, index, phase, actions);
-        } else if has_answer && member.phase == Phase::Unchecked {
-            self.set_phase(now, index, Phase::DOWN, actions);
+        } else if has_answer {
+            self.record_rejection(now, index, actions);
         }
         self.report_missing_checks(missing, actions);
         servers_to_check

@@ -24,7 +24,7 @@ pub struct RouteCandidate {
     /// True for a backup server. It is only used if no regular server is available, but it is
     /// preferred to servers with an open circuit.
     pub backup: bool,
-    /// True if it is not DOWN yet, but its service port accepts no connections.
+    /// True if it may take no new client now, although it has not failed `fall` checks.
     pub rejects_clients: bool,
     /// True if it was the leader, and there is no proof yet that it has lost this role.
     pub suspect_leader: bool,
@@ -107,7 +107,8 @@ pub fn select_accepting_servers(route: Route, candidates: &[RouteCandidate]) -> 
     accepting.retain(|candidate| {
         let is_spare =
             route == Route::Any && candidate.backup && !selected.contains(&candidate.server);
-        !candidate.rejects_clients && !is_spare
+        let has_writes = route == Route::LeaderFirst && candidate.role == Role::Leader;
+        has_writes || !candidate.rejects_clients && !is_spare
     });
     first_non_empty([select_servers(route, &accepting), selected])
 }

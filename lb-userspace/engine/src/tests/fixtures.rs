@@ -52,6 +52,7 @@ pub fn pool() -> Pool {
         discover: None,
         kubernetes: None,
         servers: (1..=3).map(server).collect(),
+        advice: Default::default(),
         host_servers: Vec::new(),
     }
 }

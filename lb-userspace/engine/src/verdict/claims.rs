@@ -106,11 +106,7 @@ impl Facts<'_> {
 
     /// Steps 3 to 6: returns why a claim does not count.
     fn refusal(&self, index: usize) -> Option<Reason> {
-        let answers = |other: usize| {
-            self.present(other)
-                .is_some_and(|it| it.confirmed == Role::Leader)
-        };
-        if self.servers[index].is_overdue && self.contenders().any(answers) {
+        if self.servers[index].is_overdue && self.is_disputed(index) {
             Some(Reason::Waits(Wait::Result))
         } else if let Some(newer) = self.contradiction(index) {
             Some(Reason::Outvoted(newer.winner, newer.witness))
@@ -128,6 +124,23 @@ impl Facts<'_> {
         } else {
             (self.role(index) != Role::Leader).then_some(Reason::Waits(Wait::Check))
         }
+    }
+
+    /// Returns true if another server suggests a successor for one that cannot be checked: it makes a
+    /// new claim, or it follows in a higher term, or it follows another server that cannot be checked.
+    fn is_disputed(&self, index: usize) -> bool {
+        let answers_as = |role, other| self.present(other).is_some_and(|it| it.confirmed == role);
+        let has_moved = |other| match (self.term(index), self.source(other)) {
+            (term @ Some(_), _) => {
+                self.evidence != Some(Evidence::Election) && self.term(other) > term
+            }
+            (None, source) => source.is_some_and(|it| it != index && self.servers[it].is_overdue),
+        };
+        self.contenders()
+            .any(|other| answers_as(Role::Leader, other) && !self.is_lone_rival(other))
+            || self
+                .members()
+                .any(|other| answers_as(Role::Replica, other) && has_moved(other))
     }
 
     /// Returns the servers whose claims can depose another server.

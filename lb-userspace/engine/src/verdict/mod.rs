@@ -195,7 +195,7 @@ pub(crate) enum Wait {
     Check,
     /// `rise` passed checks.
     Rise,
-    /// A result of its checks, which this host cannot run, while another server answers with a claim.
+    /// A result of its checks, which cannot be had, while another server suggests a successor.
     Result,
     /// The end of the cluster beside whose leader it has claimed.
     LastLeader,

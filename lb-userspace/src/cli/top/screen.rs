@@ -202,7 +202,11 @@ fn status_lines(view: &View, width: usize) -> Vec<Line<'static>> {
             lines.extend(cause.map(|line| line.style(style(severity))));
             lines.extend(wrap_with_marker(' ', &concern.mend, width));
         } else {
-            lines.push(line(&format!("! {}", concern.what)).style(style(severity)));
+            lines.extend(
+                wrap_with_marker('!', &concern.what, width)
+                    .take(2)
+                    .map(|line| line.style(style(severity))),
+            );
         }
     }
     if let more @ 1.. = view.concerns.len().saturating_sub(PROBLEMS_MAX) {
@@ -352,7 +356,7 @@ fn draw_servers(view: &mut View, frame: &mut Frame<'_>, area: Rect) {
         let cells = cells.into_iter().chain(load);
         Row::new(cells.chain([
             right(duration(server.since_ms)),
-            Cell::new(last_check(server)),
+            Cell::new(last_check(pool, server)),
         ]))
     });
     let table = Table::new(shown, widths)
@@ -367,7 +371,8 @@ fn draw_servers(view: &mut View, frame: &mut Frame<'_>, area: Rect) {
     view.offset = table_state.offset();
 }
 
-fn last_check(server: &ServerStatus) -> String {
+/// In 80 columns, only the start is visible. So the lag and the cause come before the duration.
+fn last_check(pool: &lb_api::PoolStatus, server: &ServerStatus) -> String {
     if let Some(reason) = &server.unreachable {
         return printable(&format!("unreachable: {reason}"));
     }
@@ -381,7 +386,13 @@ fn last_check(server: &ServerStatus) -> String {
     };
     let first = server.first_failure.as_ref();
     let first = first.map_or_else(String::new, |first| format!(", first {}", first.code));
-    printable(&format!("{}{first} {took}{detail}", check.code))
+    let lag = crate::cli::status::current_lag(server).filter(|&lag| lag > 0);
+    let code = &check.code;
+    printable(&match lag {
+        Some(lag) => format!("{code}, lag {}{detail}", pool.advice.lag(lag)),
+        None if code.ends_with("OK") => format!("{code} {took}{detail}"),
+        None => format!("{code}{first}{detail}, after {took}"),
+    })
 }
 
 /// Draws the latest events that fit the area.

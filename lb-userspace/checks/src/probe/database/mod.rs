@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use connection::{Account, Connection, Denied};
-use lb_config::{Check, Protocol};
+use lb_config::{Check, CheckKind, Protocol};
 use lb_engine::Outcome;
 use lb_host::process::panics::catch_panic;
 #[cfg(test)]
@@ -41,7 +41,7 @@ use crate::credentials::Credentials;
 /// Time after which a connection is replaced.
 const LIFETIME: Duration = Duration::from_secs(15);
 
-/// Time after which checks fail if no new login gets an answer.
+/// Time after which a new login without an answer counts as failed.
 const HUNG_LOGIN_TIME: Duration = Duration::from_secs(10);
 
 /// Time after which a dead connection ends, so that its query no longer counts as unanswered.
@@ -56,6 +56,9 @@ pub struct Database {
     account: Arc<Account>,
     timeout: Duration,
     connect_timeout: Duration,
+    /// The query that a new connection must answer before it replaces the old one. Redis only then says
+    /// that it is full, and MariaDB that the password has expired.
+    first_query: Option<String>,
     state: Mutex<State>,
 }
 
@@ -122,7 +125,13 @@ const QUERY_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration:
 impl Database {
     /// Returns `None` if the check sends no queries.
     pub fn new(check: &Check, peer: &Peer) -> Option<Self> {
-        Self::with_answer_limit(check, peer, wire::ANSWER_MAX)
+        let CheckKind::Query { query, .. } = &check.kind else {
+            return None;
+        };
+        Some(Self {
+            first_query: query.first().cloned(),
+            ..Self::with_answer_limit(check, peer, wire::ANSWER_MAX)?
+        })
     }
 
     /// Like [`Self::new`], for queries whose answers have up to `answer_max` bytes.
@@ -135,6 +144,7 @@ impl Database {
             connect_timeout: check
                 .timeout
                 .min(check.connect_timeout.unwrap_or(Duration::MAX)),
+            first_query: None,
             state: Mutex::default(),
         })
     }
@@ -165,13 +175,20 @@ impl Database {
                 Ok(_) | Err(_) => state.failed_query = None,
             }
             let mut response = response?;
-            response.has_hung_login = state
-                .renewing_since
-                .is_some_and(|since| since.elapsed() > HUNG_LOGIN_TIME.max(self.timeout));
-            let failed_login = state.failed_login.iter().map(|backoff| &backoff.result.1);
-            response
-                .warnings
-                .extend(failed_login.map(|why| format!("a new login fails: {why}")));
+            let limit = HUNG_LOGIN_TIME.max(self.timeout);
+            let hung = state.renewing_since.filter(|since| since.elapsed() > limit);
+            let hung = hung.map(|_| {
+                (
+                    Outcome::AnswerTimeout,
+                    format!("no answer within {limit:?}"),
+                )
+            });
+            if let Some((outcome, why)) =
+                hung.or(state.failed_login.as_ref().map(|it| it.result.clone()))
+            {
+                response.new_login = Some(outcome);
+                response.warnings.push(format!("a new login fails: {why}"));
+            }
             Ok(response)
         })
         .await
@@ -334,13 +351,23 @@ impl Database {
     ) {
         let (account, credentials) = (Arc::clone(&self.account), state.credentials.clone());
         let dead_time = DEAD_TIME.max(self.timeout);
+        let query = self
+            .first_query
+            .clone()
+            .filter(|_| state.connection.is_some());
         state.login.spawn(async move {
             let stream = connect.await?;
             end_if_dead(&stream, dead_time);
             let password = credentials
                 .as_ref()
                 .and_then(|found| found.password.as_ref());
-            let login = timeout(LOGIN_TIMEOUT, account.log_in(stream, password));
+            let login = timeout(LOGIN_TIMEOUT, async {
+                let mut connection = account.log_in(stream, password).await?;
+                connection
+                    .run(query.as_slice(), Denied::FailsFirst, &account.peer)
+                    .await?;
+                Ok(connection)
+            });
             match catch_panic(async { Ok(login.await) }).await {
                 Ok(Ok(connection)) => connection,
                 Ok(Err(_)) => Err((

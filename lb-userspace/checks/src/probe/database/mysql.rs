@@ -392,7 +392,10 @@ fn parse_error(packet: &[u8]) -> Result<Error, WireError> {
     Ok(match error.error_code() {
         1045 | 1698 => Error::Password(text),
         1040 => Error::Full(text, "max_connections"),
-        1203 | 1226 => Error::Full(text, "max_user_connections"),
+        1203 | 1226 => Error::Login(
+            text,
+            "increase max_user_connections, or the other limits of this user",
+        ),
         1129 => Error::Login(
             text,
             "run TRUNCATE TABLE performance_schema.host_cache on the server",

@@ -221,6 +221,9 @@ fn login_error(body: &ErrorResponseBody) -> Error {
             text,
             "set `database` in `login` to one that the user may connect to",
         ),
+        "53300" if text.contains("for role") || text.contains("for database") => {
+            Error::Login(text, "increase its CONNECTION LIMIT")
+        }
         "53300" => Error::Full(text, "max_connections"),
         "08P01" if text.contains("no more connections") => Error::Full(text, "max_client_conn"),
         _ => Error::Server(text),

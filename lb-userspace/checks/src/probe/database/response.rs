@@ -20,8 +20,8 @@ pub struct Response {
     pub results: Vec<QueryResult>,
     /// Problems that do not make the check fail.
     pub warnings: Vec<String>,
-    /// True if the open connection works, but the server answers no new login.
-    pub has_hung_login: bool,
+    /// How the last new login has failed, although the open connection works.
+    pub new_login: Option<lb_engine::Outcome>,
     /// The source port of the connection.
     pub port: u16,
 }

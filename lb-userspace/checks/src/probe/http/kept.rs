@@ -1,16 +1,14 @@
-//! Keeps the connection of an HTTP check for the next few checks, which then cost a third as much.
+//! `keep_alive`: keeps the connection of an HTTP check for the next few checks, which then cost a third as much.
 //!
 //! A kept connection does not prove that a new client can connect. So it is replaced about as often as
 //! HAProxy would connect, and after anything unusual: a failed check, or a check that was requested.
 
 use std::time::Duration;
 
-use hyper::header::{DATE, SERVER};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::Head;
 use crate::probe::close;
 use crate::probe::stream::Stream;
 
@@ -19,24 +17,6 @@ const CHECKS_MAX: u32 = 5;
 
 /// No check starts on an older connection. Servers often close an idle one after 5 s.
 const AGE_MAX: Duration = Duration::from_millis(4500);
-
-/// Starts of the header `Server` of programs that need no thread for an idle connection.
-const EVENT_DRIVEN: [&str; 4] = ["caddy", "cowboy", "envoy", "nginx"];
-
-/// Returns true if an idle connection costs the server of this `head` no thread. Python's
-/// `http.server`, for example, would answer no other client meanwhile. Such servers name themselves
-/// by default. The HTTP libraries of Go, Rust and Node.js only send `Date`, and HAProxy writes the names
-/// as in HTTP/2. A script does none of this.
-pub(super) fn is_event_driven(head: &Head) -> bool {
-    let is_library = head.has_lowercase_names || head.headers.contains_key(DATE);
-    head.headers.get(SERVER).map_or(is_library, |name| {
-        let start = |known: &str| name.as_bytes().get(..known.len());
-        let is_known = |known: &&str| {
-            start(known).is_some_and(|start| start.eq_ignore_ascii_case(known.as_bytes()))
-        };
-        EVENT_DRIVEN.iter().any(is_known)
-    })
-}
 
 /// How long a connection has been used.
 #[derive(Clone, Copy)]
@@ -52,6 +32,11 @@ impl Usage {
         Self { opened, checks }
     }
 
+    /// Returns true if the next check, after `interval`, may still use the connection.
+    pub fn allows_another(self, interval: Duration) -> bool {
+        self.checks < CHECKS_MAX && self.opened.elapsed() + interval <= AGE_MAX
+    }
+
     /// Returns true if no earlier check has used the connection.
     pub fn is_first(self) -> bool {
         self.checks == 1
@@ -60,19 +45,12 @@ impl Usage {
 
 /// The connection to one server between two checks.
 #[derive(Default)]
-pub struct KeptConnection(Mutex<State>);
-
-#[derive(Default)]
-struct State {
-    /// True if the last check has passed, and its answers allow keeping a connection.
-    is_allowed: bool,
-    connection: Option<(Stream, Usage)>,
-}
+pub struct KeptConnection(Mutex<Option<(Stream, Usage)>>);
 
 impl KeptConnection {
     /// Returns the connection for a new check, if there is a usable one.
     pub fn take(&self) -> Option<(Stream, Usage)> {
-        let (mut stream, usage) = self.0.lock().connection.take()?;
+        let (mut stream, usage) = self.0.lock().take()?;
         if usage.opened.elapsed() > AGE_MAX || !stream.is_idle() {
             close::close(stream);
             return None;
@@ -81,27 +59,16 @@ impl KeptConnection {
         Some((stream, Usage { checks, ..usage }))
     }
 
-    /// Returns true if the running check should ask the server to keep the connection. The first check
-    /// does not, because some scripts only end an answer by closing the connection.
-    pub fn is_wanted(&self, usage: Usage, interval: Duration) -> bool {
-        self.0.lock().is_allowed
-            && usage.checks < CHECKS_MAX
-            && usage.opened.elapsed() + interval <= AGE_MAX
+    /// Stores the connection for the next check.
+    pub fn keep(&self, stream: Stream, usage: Usage) {
+        *self.0.lock() = Some((stream, usage));
     }
 
-    /// Records the end of a check whose answers allow keeping a connection.
-    pub fn keep(&self, connection: Option<(Stream, Usage)>) {
-        *self.0.lock() = State {
-            is_allowed: true,
-            connection,
-        };
-    }
-
-    /// Closes the connection, and starts again as for an unknown server.
+    /// Closes the connection.
     pub fn forget(&self) {
-        let state = std::mem::take(&mut *self.0.lock());
+        let connection = self.0.lock().take();
         // Without a runtime, the agent is ending.
-        if let Some((stream, _)) = state.connection
+        if let Some((stream, _)) = connection
             && Handle::try_current().is_ok()
         {
             close::close(stream);

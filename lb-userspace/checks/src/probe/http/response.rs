@@ -234,10 +234,6 @@ fn parse_head(bytes: &[u8]) -> Result<Option<(Head, usize)>, RequestError> {
         headers,
         keep_alive,
         is_http_1_1: version > 0,
-        has_lowercase_names: answer
-            .headers
-            .first()
-            .is_some_and(|it| !it.name.starts_with(char::is_uppercase)),
     };
     Ok(Some((head, length)))
 }

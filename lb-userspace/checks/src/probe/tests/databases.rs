@@ -60,7 +60,7 @@ impl FakeRedis {
     }
 }
 
-fn check_of(address: SocketAddr, keys: &str) -> Check {
+pub(super) fn check_of(address: SocketAddr, keys: &str) -> Check {
     let text = format!(
         "cgroup = \"/\"
         service.s = {{ listen = \"127.0.0.1:1\", pool = \"p\", route = \"any\" }}
@@ -360,7 +360,9 @@ async fn a_running_standby_leader_is_the_last_resort() {
         ("running", (Outcome::LastResort, Role::Replica)),
         ("stopping", (Outcome::UnexpectedStatus, Role::Unknown)),
     ] {
-        let body = format!(r#"{{"state": "{state}", "role": "standby_leader"}}"#);
+        let body = format!(
+            r#"{{"state": "{state}", "role": "standby_leader", "replication": [{{"state": "streaming"}}]}}"#
+        );
         let address =
             server_with_answer(format!("HTTP/1.0 503 No\r\n\r\n{body}"), AfterAnswer::Close).await;
         let keys = format!(
@@ -369,6 +371,63 @@ async fn a_running_standby_leader_is_the_last_resort() {
         );
         let report = check_of(address, &keys).run().await;
         assert_eq!((report.outcome, report.role.unwrap().role), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_begins_to_turn_the_checks_away_reports_no_role() {
+    for (status, outcome) in [
+        (403, Outcome::LoginRequired),
+        (429, Outcome::TooManyConnections),
+        (500, Outcome::UnexpectedContent),
+    ] {
+        let count = AtomicUsize::new(0);
+        let address = serve(move |mut stream| {
+            let answer = match count.fetch_add(1, Ordering::Relaxed) {
+                0 => "HTTP/1.0 200 OK\r\n\r\n{\"Stats\":{\"raft\":{\"state\":\"Leader\"}}}"
+                    .to_owned(),
+                _ => format!("HTTP/1.0 {status} No\r\n\r\n"),
+            };
+            async move {
+                request(&mut stream).await;
+                stream.write_all(answer.as_bytes()).await.unwrap();
+            }
+        });
+        let check = check_of(address.await, "system = 'consul'\ncheck.timeout = '30s'");
+        assert!(check.run().await.outcome.passed());
+        let report = check.run().await;
+        assert_eq!(
+            (report.outcome, report.role.is_some()),
+            (outcome, status == 500)
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_rejects_writes_fails() {
+    for (system, key, good, bad) in [
+        ("redis", "min_slaves_good_slaves", "1", "0"),
+        ("redis", "aof_last_write_status", "ok", "err"),
+        ("galera", "read_only", "OFF", "NO_LOCK_NO_ADMIN"),
+        ("galera", "wsrep_ready", "ON", "OFF"),
+    ] {
+        let check = check_of(([127, 0, 0, 1], 9).into(), &format!("system = '{system}'"));
+        let text = format!(
+            "service.s = {{ listen = '127.0.0.1:1', pool = 'p', route = 'any', mode = 'proxy' }}\npool.p = {{ system = '{system}', server = '127.0.0.1' }}"
+        );
+        let CheckKind::Query { expect, .. } =
+            Config::parse(&text).unwrap().pools["p"].check.kind.clone()
+        else {
+            unreachable!()
+        };
+        let passes = |value| {
+            let results = serde_json::json!({ "role": "master", "wsrep_local_state_comment": "Synced", key: value });
+            check
+                .check_results(results, expect.as_ref(), &mut check.no_findings())
+                .0
+                .passed()
+        };
+        assert!(passes(good) && !passes(bad), "{key}");
     }
 }
 
@@ -388,11 +447,12 @@ mod endurance {
         let gate = server.gate.lock().await;
         assert!(after(15).await.outcome.passed());
         let report = after(11).await;
-        assert_is(&report, Outcome::UnexpectedContent, "L7RSP", "a new login");
+        assert_is(&report, Outcome::Answered, "L7OK", "a new login");
+        assert!(report.shows_full_server());
         assert_eq!(report.role.unwrap().role, Role::Leader);
         drop(gate);
         let start = Instant::now();
-        while !check.run().await.outcome.passed() {
+        while check.run().await.shows_full_server() {
             assert!(start.elapsed() < Duration::from_secs(20));
         }
     }

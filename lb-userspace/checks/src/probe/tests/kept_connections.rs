@@ -9,7 +9,12 @@ const PLAIN: &str =
     "HTTP/1.1 200 OK\r\nDate: Wed, 30 Dec 2026 12:00:00 GMT\r\nContent-Length: 2\r\n\r\n{}";
 
 fn keeping_check(address: SocketAddr) -> Check {
+    check_with(address, true)
+}
+
+fn check_with(address: SocketAddr, keep_alive: bool) -> Check {
     let mut pool = pool(address, CheckKind::http_get(Some("/".into())), None);
+    pool.check.keep_alive = keep_alive;
     pool.check.interval = Duration::from_millis(1);
     pool.check.timeout = Duration::from_secs(2);
     let settings = Arc::new(CheckSettings::new(&pool));
@@ -20,7 +25,7 @@ fn keeping_check(address: SocketAddr) -> Check {
 
 /// Returns the number of the connection that each of eight checks has used. `answer` gets the number
 /// of the check.
-async fn connections_of_checks(answer: fn(usize) -> &'static str) -> Vec<usize> {
+async fn connections_of_checks(keep_alive: bool, answer: fn(usize) -> &'static str) -> Vec<usize> {
     let (used, count) = (
         Arc::new(parking_lot::Mutex::new(Vec::new())),
         AtomicUsize::new(0),
@@ -36,7 +41,7 @@ async fn connections_of_checks(answer: fn(usize) -> &'static str) -> Vec<usize> 
             }
         }
     });
-    let check = keeping_check(address.await);
+    let check = check_with(address.await, keep_alive);
     for _ in 0..8 {
         check.run().await;
     }
@@ -45,28 +50,22 @@ async fn connections_of_checks(answer: fn(usize) -> &'static str) -> Vec<usize> 
 
 #[tokio::test]
 async fn a_connection_serves_five_checks_and_none_after_a_failure() {
-    let used = connections_of_checks(|_| PLAIN).await;
-    assert_eq!(used, [0, 1, 1, 1, 1, 1, 2, 2]);
-    let used = connections_of_checks(|_| "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
-    assert_eq!(used, [0, 1, 1, 1, 1, 1, 2, 2]);
-    let used = connections_of_checks(|check| match check {
+    let used = connections_of_checks(true, |_| PLAIN).await;
+    assert_eq!(used, [0, 0, 0, 0, 0, 1, 1, 1]);
+    let used = connections_of_checks(true, |check| match check {
         2 => "HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n",
-        _ => "HTTP/1.1 200 OK\r\nServer: nginx/1.22\r\nContent-Length: 0\r\n\r\n",
+        _ => PLAIN,
     });
-    assert_eq!(used.await, [0, 1, 1, 2, 3, 3, 3, 3]);
+    assert_eq!(used.await, [0, 0, 0, 1, 1, 1, 1, 1]);
 }
 
 #[tokio::test]
-async fn a_server_that_may_need_a_thread_for_a_connection_keeps_none() {
-    let answers: [fn(usize) -> &'static str; 3] = [
-        |_| "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",
-        |_| "HTTP/1.1 200 OK\r\nServer: BaseHTTP/0.6 Python/3.11\r\nContent-Length: 0\r\n\r\n",
-        |_| "HTTP/1.0 200 OK\r\nConnection: keep-alive\r\nContent-Length: 0\r\n\r\n",
-    ];
-    for answer in answers {
-        let used = connections_of_checks(answer).await;
-        assert_eq!(used, [0, 1, 2, 3, 4, 5, 6, 7]);
-    }
+async fn no_header_keeps_a_connection_without_the_key() {
+    let used = connections_of_checks(
+        false,
+        |_| "HTTP/1.1 200 OK\r\nserver: nginx\r\ncontent-length: 0\r\n\r\n",
+    );
+    assert_eq!(used.await, [0, 1, 2, 3, 4, 5, 6, 7]);
 }
 
 #[tokio::test]
@@ -101,16 +100,13 @@ async fn a_server_passes_although_a_firewall_has_forgotten_the_kept_connection()
 async fn a_silent_connection_to_a_closed_port_has_the_result_of_a_new_one() {
     let (address, listener) = hanging_server().await;
     let check = keeping_check(address);
-    let mut streams = Vec::new();
-    for _ in 0..2 {
-        let answer = async {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            request(&mut stream).await;
-            stream.write_all(PLAIN.as_bytes()).await.unwrap();
-            stream
-        };
-        streams.push(tokio::join!(check.run(), answer).1);
-    }
+    let answer = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        request(&mut stream).await;
+        stream.write_all(PLAIN.as_bytes()).await.unwrap();
+        stream
+    };
+    let _stream = tokio::join!(check.run(), answer).1;
     drop(listener);
     assert_eq!(check.run().await.outcome, Outcome::Refused);
 }

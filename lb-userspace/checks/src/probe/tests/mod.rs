@@ -7,7 +7,6 @@ mod connection_handling;
 mod content;
 mod databases;
 mod kept_connections;
-mod last_role;
 mod many_servers;
 mod messages;
 mod secrets;
@@ -55,6 +54,7 @@ fn pool(address: SocketAddr, kind: CheckKind, role: Option<RoleCheck>) -> Pool {
         discover: None,
         kubernetes: None,
         servers: vec![Server::new("n1".into(), address, None, None)],
+        advice: Default::default(),
         host_servers: Vec::new(),
     }
 }

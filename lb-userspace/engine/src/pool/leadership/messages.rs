@@ -31,7 +31,7 @@ impl Pool {
             return state.problem.clone();
         }
         let reason = if !self.is_starting() {
-            "no server claims to lead"
+            lb_api::NO_CLAIM
         } else if self.members.iter().any(Member::is_unchecked) {
             "not every server has been checked yet"
         } else if !state.unresolved.is_empty() {
@@ -49,28 +49,12 @@ impl Pool {
         name.unwrap_or_else(|| address.to_string())
     }
 
-    /// Returns the reason for a server's verdict, what a plain balancer would do instead, and the way
-    /// out. The text continues the server's name.
+    /// Returns the reason for a server's verdict, and the way out. The text continues the server's name.
     pub(super) fn describe(&self, index: usize) -> String {
-        let member = &self.members[index];
-        let (reason, fix) = self.reason_and_fix(index);
-        let is_named = member.server.origin != Origin::Discovered;
-        let plain = match (&member.verdict.reason, member.role()) {
-            (Reason::Leads(_), _) if !is_named => " (a plain balancer would not find it)",
-            _ if !is_named || !member.has_passed() => "",
-            (
-                Reason::Leads(_)
-                | Reason::Belongs
-                | Reason::Alias(_)
-                | Reason::Waits(Wait::FirstChecks | Wait::Rise),
-                _,
-            ) => "",
-            (_, Role::Leader) => " (a plain balancer would send it writes)",
-            (Reason::Follows(Link::Current | Link::Unproven), _) => "",
-            _ => " (a plain balancer would send it clients)",
-        };
-        let fix = fix.map(|fix| format!(": {fix}"));
-        format!("{reason}{plain}{}", fix.unwrap_or_default())
+        match self.reason_and_fix(index) {
+            (reason, Some(fix)) => format!("{reason}: {fix}"),
+            (reason, None) => reason,
+        }
     }
 
     fn reason_and_fix(&self, index: usize) -> (String, Option<String>) {
@@ -183,17 +167,19 @@ impl Pool {
                 format!(
                     "belongs to the cluster {cluster}, and as many servers belong to another one"
                 ),
-                format!("remove the wrong ones from the file, or select its cluster: {accept}"),
+                format!(
+                    "remove the wrong ones from the configuration, or select its cluster: {accept}"
+                ),
             ),
             Reason::Uninvited if member.server.origin == Origin::Unlisted => (
                 format!("{claims} beside another server, and is not in the cluster's member list"),
-                format!("remove it from the file; only if it is the leader: {accept}"),
+                format!("remove it from the configuration; only if it is the leader: {accept}"),
             ),
             Reason::Uninvited => (
                 format!(
-                    "{claims}, but the file does not name it, and too few members follow it, so it may be a copy"
+                    "{claims}, but the configuration does not name it, and too few members follow it, so it may be a copy"
                 ),
-                format!("if it is the leader, add it to the file, or run {accept}"),
+                format!("if it is the leader, add it to the configuration, or run {accept}"),
             ),
             Reason::Unreachable(peer) => (
                 format!("leads according to the balancer {peer}, but does not answer this one"),
@@ -234,7 +220,7 @@ impl Pool {
             Reason::Unlisted => (
                 "is not in the cluster's member list".to_owned(),
                 format!(
-                    "add it to the cluster, or remove it from the file; only if the list is outdated: lb forget {}",
+                    "add it to the cluster, or remove it from the configuration; only if the list is outdated: lb forget {}",
                     self.name
                 ),
             ),
@@ -254,7 +240,9 @@ impl Pool {
                 "leads, because it has won the last election"
             }
             (Merit::OnlyClaim, Some(Evidence::Lock)) => "leads, because it holds the lock",
-            (Merit::OnlyClaim, _) => "leads, because it accepts writes, and no other claim counts",
+            (Merit::OnlyClaim, _) => {
+                "leads, because it accepts writes, and no other server is a better leader"
+            }
             (Merit::HasWrites, _) => {
                 "leads, because it already has the writes, and no newer leader has replaced it"
             }
@@ -277,7 +265,10 @@ impl Pool {
             Wait::FirstChecks => format!("{claims}, but not every server has been checked yet"),
             Wait::Check => format!("{claims}, but no check has confirmed that yet"),
             Wait::Rise => format!("{claims}, but is not UP yet"),
-            Wait::Result => "cannot be checked, and another server claims to lead".to_owned(),
+            Wait::Result => {
+                "cannot be checked, and another server shows that it may have been replaced"
+                    .to_owned()
+            }
             Wait::Majority => format!("{claims}, but most members name another leader"),
             Wait::LastLeader => format!(
                 "{claims}, but the last leader may only be restarting, or its cluster may be electing a successor"

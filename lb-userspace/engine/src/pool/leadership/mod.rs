@@ -205,7 +205,9 @@ impl Pool {
         }
         let problem = self.describe_problem();
         if self.leadership.problem != problem {
-            self.leadership.problem.clone_from(&problem);
+            self.leadership.problem = problem;
+            // Without a leader, nothing is solved.
+            let problem = self.problem();
             let source = ProblemSource::Leader(self.name.clone());
             actions.push(Action::Notice(Notice::Problem { source, problem }));
         }

@@ -31,9 +31,13 @@ fn a_leader_that_rejects_checks_keeps_its_clients_until_another_server_leads() {
             assert_eq!(reset_targets(&actions), []);
         }
         assert_eq!(test_agent.writer(), Some(1));
+        let state = match outcome {
+            Outcome::TooManyConnections => ServerState::Down,
+            _ => ServerState::Up,
+        };
         assert_eq!(
             test_agent.first_server(),
-            (ServerState::Up, outcome.code().to_owned())
+            (state, outcome.code().to_owned())
         );
         test_agent.check(2, Leader(Some(6)));
         assert_eq!(test_agent.writer(), Some(2));
@@ -85,4 +89,144 @@ fn waiting_connections_speed_up_the_checks_of_servers_that_admit_them() {
         intervals(test_agent.handle(waiting(&[]))),
         both(CheckInterval::Fast)
     );
+}
+
+fn targets(test: &TestAgent, service: &str) -> Vec<String> {
+    let services = test.agent.status(test.now).services;
+    let service = services
+        .iter()
+        .find(|it| it.name.as_str() == service)
+        .unwrap();
+    service
+        .targets
+        .iter()
+        .map(|it| it.server.to_string())
+        .collect()
+}
+
+fn headline(test: &TestAgent) -> String {
+    test.agent.status(test.now).headline().unwrap_or_default()
+}
+
+#[test]
+fn a_server_without_room_for_a_new_login_is_the_last_choice_for_reads_and_keeps_the_writes() {
+    for failure in [
+        Outcome::TooManyConnections,
+        Outcome::AnswerTimeout,
+        Outcome::Closed,
+    ] {
+        let mut test = TestAgent::with_leader(write_and_read());
+        test.answer(2, Replica(Some(5)), |it| it.service = Some(failure));
+        assert_eq!(targets(&test, "read"), ["n3"]);
+        assert_eq!(headline(&test), "n2 takes no new clients");
+        test.answer(1, Leader(Some(5)), |it| it.service = Some(failure));
+        test.answer(3, Replica(Some(5)), |it| it.service = Some(failure));
+        assert_eq!(targets(&test, "read"), ["n2", "n3"]);
+        assert_eq!(test.writer(), Some(1));
+        test.check(2, Replica(Some(5)));
+        assert_eq!(targets(&test, "read"), ["n2"]);
+        assert_eq!(reset_targets(&test.wait(Duration::from_secs(60))), []);
+    }
+}
+
+/// n1 leads, by its own settings alone.
+fn with_primary(term: Option<u64>) -> TestAgent {
+    let mut test = clusters::start(lb_config::Evidence::Claim);
+    test.check(1, Leader(term));
+    test.check(2, Replica(term));
+    test.check(3, Replica(term));
+    test.answer(1, Leader(term), |_| {});
+    test
+}
+
+#[test]
+fn a_leader_that_restarts_with_a_rejected_login_has_the_writes_until_a_server_contradicts() {
+    for (contradiction, writer) in [(Replica(Some(6)), None), (Leader(Some(6)), Some(2))] {
+        let mut test = with_primary(Some(5));
+        test.fail(1, Refused);
+        assert_eq!(test.writer(), None);
+        for number in [1, 2, 3] {
+            test.reject(number, Outcome::LoginRejected);
+        }
+        assert_eq!(test.writer(), Some(1));
+        assert_eq!(
+            headline(&test),
+            "kv is unchecked, so lb cannot see a failover; n1, n2 and n3 reject the checks' login"
+        );
+        assert_eq!(
+            crate::coordination::why_not_ready(&test.agent.status(test.now), &[]),
+            None
+        );
+        test.check(2, contradiction);
+        test.reject(1, Outcome::LoginRejected);
+        assert_eq!(test.writer(), writer);
+        assert!(!headline(&test).contains("failover"));
+    }
+}
+
+#[test]
+fn a_rejected_login_gives_no_writes_to_a_former_leader() {
+    let mut test = with_primary(Some(5));
+    test.fail(1, Refused);
+    test.check(2, Leader(Some(6)));
+    test.fail(2, Refused);
+    test.reject(1, Outcome::LoginRejected);
+    assert_eq!(test.writer(), None);
+    let last = test.agent.status(test.now).pools[0].last_leader.clone();
+    assert_eq!(last, Some("n2".into()));
+}
+
+#[test]
+fn a_rejected_check_gives_no_writes_to_a_server_that_was_writable_all_along() {
+    for outcome in REJECTIONS {
+        let mut test = with_primary(None);
+        test.answer(2, Leader(None), |_| {});
+        test.answer(1, Leader(None), |_| {});
+        for _ in 0..30 {
+            test.reject(1, outcome);
+            test.check(2, Leader(None));
+            test.wait(Duration::from_secs(1));
+            assert_eq!(test.writer(), Some(1));
+        }
+    }
+}
+
+#[test]
+fn the_status_has_the_advice_of_the_system_and_the_lag_of_a_refused_replica() {
+    let mut config = clusters::config_with(lb_config::Evidence::Lock);
+    config.pools.get_mut("kv").unwrap().advice = lb_config::System::find("patroni")
+        .unwrap()
+        .advice
+        .clone()
+        .into();
+    let mut test = TestAgent::with_leader(config);
+    let messages = |test: &TestAgent| {
+        format!(
+            "{:?}",
+            test.agent
+                .status(test.now)
+                .concerns(&Default::default(), &[], &[])
+        )
+    };
+    for _ in 0..4 {
+        test.answer(1, Leader(Some(5)), |it| {
+            it.role.as_mut().unwrap().position = Some(40_000_000)
+        });
+        test.answer(2, NoRole(Some(5)), |it| {
+            it.role.as_mut().unwrap().position = Some(2_000_000)
+        });
+    }
+    assert!(
+        messages(&test).contains("n2 of kv is DOWN, and 38 MB behind the leader"),
+        "{}",
+        messages(&test)
+    );
+    test.check(1, Replica(Some(5)));
+    test.now += Duration::from_secs(12);
+    for part in [
+        "That began 12s ago. The last leader was n1.",
+        "the lock in Patroni's store",
+    ] {
+        assert!(messages(&test).contains(part), "{}", messages(&test));
+    }
 }

@@ -115,7 +115,8 @@ fn lb_accept_ends_the_exception() {
     }
     assert_eq!(test_agent.writer(), None);
     let problem = test_agent.problem().unwrap();
-    let command = "(a plain balancer would send it writes): start n3 again; only if n1 has all data, for example after a restore: lb accept kv/n1";
+    let command =
+        ": start n3 again; only if n1 has all data, for example after a restore: lb accept kv/n1";
     assert!(problem.contains(command), "{problem}");
     let status = test_agent.agent.status(test_agent.now);
     let reasons = explanations(&status.pools[0].servers[0]).join("\n");

@@ -30,6 +30,16 @@ pub(super) fn write_pools(response: &mut Response, status: &Status) {
         |pool| seconds(pool.without_leader_ms).filter(|_| pool.has_roles),
     );
     pools.gauge(
+        "lb_pool_unchecked",
+        "1 if no server of the cluster can be checked, so that a failover would not be seen.",
+        |pool| integer(u64::from(pool.is_blind)),
+    );
+    pools.gauge(
+        "lb_pool_rejected_logins",
+        "Number of servers that reject the login of the checks.",
+        |pool| integer(pool.servers.iter().filter(|it| it.rejects_login).count() as u64),
+    );
+    pools.gauge(
         "lb_pool_pods_unknown",
         "1 if the pods of the pool cannot be read from Kubernetes, or cannot be used.",
         |pool| integer(pool.pods_problem.is_some()),

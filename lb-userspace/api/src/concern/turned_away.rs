@@ -1,0 +1,96 @@
+//! Messages about servers that are full, or cannot be checked.
+
+use std::collections::BTreeMap;
+
+use super::{Concern, Urgency, important_concern, names_in_pool};
+use crate::{CheckStatus, NOT_CHECKED, PoolStatus, ServerState, ServerStatus, Status};
+
+/// Why a server, or its check, is turned away.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    Full,
+    /// This host cannot run the check.
+    Host,
+    /// The server rejects the check.
+    Check,
+    /// It rejects a new login, but the open session of the checks works.
+    NextLogin,
+}
+
+fn cause(server: &ServerStatus, check: &CheckStatus) -> Option<Cause> {
+    let causes = [
+        (server.is_full, Cause::Full),
+        (check.code == NOT_CHECKED, Cause::Host),
+        (check.is_inconclusive(), Cause::Check),
+        (server.rejects_login, Cause::NextLogin),
+    ];
+    Some(causes.into_iter().find(|&(applies, _)| applies)?.1)
+}
+
+impl Status {
+    /// Returns a message for each cause.
+    pub(super) fn turned_away(&self, pool: &PoolStatus) -> Vec<Concern> {
+        let mut groups: BTreeMap<Cause, (&str, Vec<&ServerStatus>)> = BTreeMap::new();
+        for server in &pool.servers {
+            if let Some(check) = &server.check
+                && let Some(cause) = cause(server, check)
+            {
+                groups
+                    .entry(cause)
+                    .or_insert((&check.detail, Vec::new()))
+                    .1
+                    .push(server);
+            }
+        }
+        let concerns = groups.into_iter().map(|(cause, (detail, servers))| {
+            let names = names_in_pool(pool, &servers);
+            let detail = detail.rsplit("a new login fails: ").next().unwrap_or(detail);
+            match cause {
+                Cause::Full => self.full_servers(pool, &servers, detail),
+                Cause::NextLogin => important_concern(
+                    format!("lb can no longer log in to {names}: {detail}."),
+                    "Clients are not affected, and the checks only work until their open sessions end.",
+                ),
+                Cause::Host | Cause::Check => important_concern(format!("lb cannot check {names}: {detail}."), effect(pool, &servers, cause)),
+            }
+        });
+        concerns.collect()
+    }
+
+    fn full_servers(&self, pool: &PoolStatus, servers: &[&ServerStatus], detail: &str) -> Concern {
+        let services = self
+            .services
+            .iter()
+            .filter(|service| service.pool == pool.name);
+        let mut targets = services.flat_map(|service| &service.targets);
+        let (urgency, effect) =
+            match targets.any(|target| servers.iter().any(|it| it.name == target.server)) {
+                true => (Urgency::Now, "No other server can take these clients"),
+                false => (Urgency::Soon, "They go to other servers"),
+            };
+        Concern {
+            urgency,
+            what: format!(
+                "New clients cannot log in to {}: {detail}.",
+                names_in_pool(pool, servers)
+            ),
+            mend: format!("{effect}, and open connections stay."),
+        }
+    }
+}
+
+fn effect(pool: &PoolStatus, servers: &[&ServerStatus], cause: Cause) -> String {
+    let are_all_down = servers
+        .iter()
+        .all(|server| server.state == ServerState::Down);
+    let effect = match (cause == Cause::Host, are_all_down) {
+        (true, true) => "The cause is on this host. Servers are DOWN until their checks pass.",
+        (true, false) => "The cause is on this host, so servers keep their state and their role.",
+        (false, true) => "Servers are DOWN until their checks pass.",
+        (false, false) => "Servers keep their state and their role, and no connection is reset.",
+    };
+    match pool.is_blind && !are_all_down {
+        true => format!("{effect} After a failover, the old leader would keep the writes."),
+        false => effect.to_owned(),
+    }
+}
