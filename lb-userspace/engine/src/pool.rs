@@ -97,7 +97,7 @@ impl PoolSettings {
                 rise: check.rise,
                 fall: check.fall,
             },
-            advice: Arc::clone(&pool.advice),
+            advice: Arc::new(pool.advice.clone()),
             fast_interval: check.fast_interval,
             role: pool.role.clone(),
             identity: pool.identity.clone(),

@@ -61,6 +61,7 @@ pub(super) fn to_overrides(
     // These defaults do not change the traffic: all addresses have a port, a position only shows
     // the lag, and `queue_interval` only applies while connections wait.
     defaults.remove("port");
+    defaults.remove("advice");
     // `quiet_time` decides whether idle sessions are closed.
     defaults.remove("sessions");
     // Without an identity, the terms of a restored cluster could not be told from old ones.

@@ -23,7 +23,7 @@ use lb_shell::operator::admin::{Query, QueryError};
 use serde_json::{Value, json};
 
 const STATUS: &str = "\
-lb 0.2.0 on eth0 (xdp-native), pid 4242, up 3h20m
+lb 0.2.0 on eth0 (xdp-native), pid 4242, up 3h20m: n2 cannot serve
 
 SERVICE   LISTEN           ROUTE     POOL  STATE      OPEN  TARGETS
 kv-read   10.0.0.100:8081  replicas  kv    no-target     0  -
@@ -157,7 +157,9 @@ kv/n1 at 10.0.0.11:8081: UP for 2m05s
     let shown: Vec<ServerStatus> = serde_json::from_slice(&json.stdout).unwrap();
     assert_eq!(shown, status().pools[0].servers[..1]);
     for unknown_server in ["n9", "web/n1"] {
-        let line = format!("lb: there is no server \"{unknown_server}\"; `lb status` lists them");
+        let line = format!(
+            "lb: there is no server \"{unknown_server}\", and no such service or pool; `lb status` lists them"
+        );
         assert_fails(&agent.lb(&["explain", unknown_server]), 1, &line);
     }
 }

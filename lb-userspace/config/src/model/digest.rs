@@ -77,7 +77,8 @@ fn use_words_of_0_3(file: &mut Table) {
         .flat_map(Table::iter_mut);
     for keys in parts.filter_map(|(_, part)| part.as_table_mut()) {
         keys.retain(|key, value| {
-            key != "sessions" && (key, value.as_str()) != ("quiet_time", Some("0s"))
+            !["sessions", "advice"].contains(&key)
+                && (key, value.as_str()) != ("quiet_time", Some("0s"))
         });
         for (key, value) in keys.iter_mut() {
             match (key.as_str(), value.as_str()) {

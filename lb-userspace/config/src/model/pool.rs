@@ -52,9 +52,9 @@ pub struct Pool {
     /// The configured servers that have a host name as their address.
     #[serde(skip)]
     pub host_servers: Vec<HostServers>,
-    /// The advice of its system.
-    #[serde(skip)]
-    pub advice: std::sync::Arc<super::Advice>,
+    /// What `lb status` tells the operator.
+    #[serde(skip_serializing_if = "super::Advice::is_empty")]
+    pub advice: super::Advice,
 }
 
 words! {

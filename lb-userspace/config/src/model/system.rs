@@ -42,9 +42,6 @@ pub struct System {
     /// Further defaults for the services with a route. The key `route` replaces that route.
     #[serde(default)]
     pub route: BTreeMap<String, Table>,
-    /// What `lb status` tells the operator.
-    #[serde(default)]
-    pub advice: Advice,
     /// What `lb init` needs to know.
     #[serde(default)]
     pub init: InitHints,
@@ -65,6 +62,11 @@ pub struct Advice {
 }
 
 impl Advice {
+    /// Returns true if no key is set.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
     /// Returns a lag with its unit, if that is known.
     pub fn lag(&self, lag: u64) -> String {
         match self.lag_unit.as_deref() {

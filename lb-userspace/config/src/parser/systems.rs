@@ -11,11 +11,13 @@ use toml::de::{DeTable, DeValue};
 
 use super::problem::{Problems, line_and_column, suggest_word};
 use super::{limits, value};
-use crate::model::{Config, System};
+use crate::model::System;
 
 /// The tables of a pool in which single keys replace those of the system. Any other value replaces
 /// the system's value as a whole, so that two conditions are never mixed.
-const MERGED_TABLES: [&str; 6] = ["check", "role", "identity", "sessions", "discover", "login"];
+const MERGED_TABLES: [&str; 7] = [
+    "advice", "check", "role", "identity", "sessions", "discover", "login",
+];
 
 /// The systems that a configuration uses, by the value of `system`.
 #[derive(Debug, Default)]
@@ -101,19 +103,6 @@ impl Systems {
                 _ => defaults = file.get("service").cloned(),
             }
             add_defaults(service, defaults.as_ref(), span, &[]);
-        }
-    }
-
-    /// Gives each pool the advice of its system, which has no keys in the configuration.
-    pub(crate) fn add_advice(&self, document: &DeTable<'_>, config: &mut Config) {
-        let system_of = |pool: &str| {
-            let pool = document.get("pool")?.get_ref().get(pool)?.get_ref();
-            self.by_name.get(pool.get("system")?.get_ref().as_str()?)
-        };
-        for (name, pool) in &mut config.pools {
-            if let Some(system) = system_of(name.as_str()) {
-                pool.advice = system.advice.clone().into();
-            }
         }
     }
 

@@ -153,7 +153,6 @@ impl Config {
             systems.explain_in(&problems);
             return Err(problems.into_sorted(text));
         };
-        systems.add_advice(document.get_ref(), &mut config);
         for (name, pool) in &mut config.pools {
             let pools = document.get_ref().get("pool");
             let table = pools.and_then(|pools| pools.get_ref().get(name.as_str()));

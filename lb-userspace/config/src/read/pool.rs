@@ -9,7 +9,7 @@ use super::condition::read_extractor;
 use super::server::ServerEntry;
 use super::{check, discover, kubernetes, login, role, server, sessions};
 use crate::base::name::PoolName;
-use crate::model::{Check, CheckKind, HostServers, IdentityCheck, Pool};
+use crate::model::{Advice, Check, CheckKind, HostServers, IdentityCheck, Pool};
 use crate::parser::fields::Fields;
 use crate::parser::value;
 
@@ -59,6 +59,18 @@ fn read_identity(mut fields: Fields<'_>) -> IdentityCheck {
     identity
 }
 
+fn read_advice(mut fields: Fields<'_>) -> Advice {
+    let mut text = |key| fields.read(key, |value| value::text(value).map(str::to_owned));
+    let advice = Advice {
+        no_leader: text("no_leader"),
+        unfit: text("unfit"),
+        unknown_path: text("unknown_path"),
+        lag_unit: text("lag_unit"),
+    };
+    fields.report_unknown_keys();
+    advice
+}
+
 /// Reads one pool.
 pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     let role_key = if fields.has_similar_key("role") {
@@ -84,6 +96,8 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     let identity = identity.map(|identity| read_identity(identity));
     let sessions = fields.table("sessions", format!("sessions of pool \"{name}\""));
     let sessions = sessions.and_then(sessions::read);
+    let advice = fields.table("advice", format!("advice of pool \"{name}\""));
+    let advice = advice.map(read_advice).unwrap_or_default();
     let send_proxy = fields.read("send_proxy", value::word);
     let slow_start = fields.read("slow_start", value::duration(SLOW_START_RANGE));
     let dns_interval = fields.read("dns_interval", value::duration(DNS_INTERVAL_RANGE));
@@ -126,7 +140,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
             kubernetes,
             servers,
             host_servers,
-            advice: Default::default(),
+            advice,
         },
         role_key,
         has_system: system.is_some(),

@@ -112,7 +112,7 @@ fn everything_fits_a_small_terminal() {
         " SERVER  STATE ROLE      OPEN CONN/S   IN/S  OUT/S  SINCE LAST CHECK",
         ">kv/n1   UP    leader       3     25    250      0  2m05s L7OK 2ms: 200 OK",
         " kv/n2   UP    replica      0      0      0      0  2m05s L7OK 2ms: 200 OK",
-        " kv/n3   DOWN  -            0      0      0      0  2m05s L4CON 2ms: refused ?[3",
+        " kv/n3   DOWN  -            0      0      0      0  2m05s L4CON: refused ?[31m,",
     ];
     assert_eq!(lines[..expected.len()], expected, "{lines:#?}");
     assert_eq!(lines[17], "EVENTS");

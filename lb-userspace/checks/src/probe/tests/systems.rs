@@ -28,10 +28,7 @@ async fn rqlite_keeps_its_state_during_a_long_write_but_not_if_it_hangs() {
     let outcome = async |server| check(&pool_of("rqlite", server)).await.outcome;
     let writing = writing.await;
     let outcomes = tokio::join!(outcome(writing), outcome(frozen));
-    assert_eq!(
-        outcomes,
-        (Outcome::TooManyConnections, Outcome::AnswerTimeout)
-    );
+    assert_eq!(outcomes, (Outcome::Busy, Outcome::AnswerTimeout));
 }
 
 #[tokio::test]

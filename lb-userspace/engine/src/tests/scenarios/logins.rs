@@ -194,11 +194,11 @@ fn a_rejected_check_gives_no_writes_to_a_server_that_was_writable_all_along() {
 #[test]
 fn the_status_has_the_advice_of_the_system_and_the_lag_of_a_refused_replica() {
     let mut config = clusters::config_with(lb_config::Evidence::Lock);
-    config.pools.get_mut("kv").unwrap().advice = lb_config::System::find("patroni")
-        .unwrap()
-        .advice
-        .clone()
-        .into();
+    config.pools.get_mut("kv").unwrap().advice =
+        lb_config::System::find("patroni").unwrap().pool["advice"]
+            .clone()
+            .try_into()
+            .unwrap();
     let mut test = TestAgent::with_leader(config);
     let messages = |test: &TestAgent| {
         format!(
