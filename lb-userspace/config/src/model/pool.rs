@@ -108,10 +108,14 @@ pub struct Server {
     pub max_connections: Option<u32>,
     /// If true, the server is only used if no other server is available.
     pub backup: bool,
+    /// If true, the server is in maintenance until an operator sets another state.
+    pub disabled: bool,
+    /// `POOL/SERVER`: a server whose drain or maintenance also applies to this server.
+    pub track: Option<String>,
     /// Settings that differ from the health check of the pool.
     #[serde(flatten)]
     pub check: ServerCheck,
-    /// The administrative state, set by an operator at run time.
+    /// The administrative state, set by `disabled`, or by an operator at run time.
     #[serde(skip)]
     pub admin: AdminState,
     /// With [`AdminState::Drain`]: when it began, and its deadline.
@@ -166,12 +170,19 @@ impl Server {
             weight: Self::WEIGHT,
             max_connections: None,
             backup: false,
+            disabled: false,
+            track: None,
             check: ServerCheck::default(),
             admin: AdminState::Ready,
             drain: None,
             is_leaving: false,
             origin: Origin::Configured,
         }
+    }
+
+    /// Returns the pool and the server that `track` names.
+    pub(crate) fn tracked(&self) -> Option<(&str, &str)> {
+        self.track.as_ref()?.split_once('/')
     }
 
     /// Returns the server with another name and address, and the same settings.
@@ -218,5 +229,5 @@ impl Pool {
     }
 }
 
-/// Allowed values of `weight`, as in HAProxy except for 0.
+/// The weights of a server that gets new connections.
 pub(crate) const WEIGHT_RANGE: RangeInclusive<u32> = 1..=256;

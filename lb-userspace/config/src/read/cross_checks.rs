@@ -51,6 +51,7 @@ impl ParsedFile<'_> {
             for service in self.services() {
                 check_pool(service, pools, problems);
             }
+            check_tracked_servers(pools, problems);
         }
         for service in self.services() {
             check_rules(service, problems);
@@ -512,6 +513,27 @@ fn check_rules(service: &ParsedService, problems: &Problems) {
                 prefix.get_ref()
             );
             problems.report(&prefix.span(), reason);
+        }
+    }
+}
+
+/// Checks that each `track` names a server that has no `track` itself.
+fn check_tracked_servers(pools: &BTreeMap<PoolName, ParsedPool>, problems: &Problems) {
+    let servers = pools.iter().flat_map(|(name, parsed)| {
+        let hosts = parsed.pool.host_servers.iter().map(|it| &it.template);
+        let servers = parsed.pool.servers.iter().chain(hosts).enumerate();
+        servers.map(move |(index, server)| (name, server, parsed.address_spans.get(index)))
+    });
+    let (tracking, others): (Vec<_>, Vec<_>) = servers.partition(|it| it.1.track.is_some());
+    let known = BTreeSet::from_iter(others.iter().map(|it| (it.0.as_str(), it.1.name.as_str())));
+    for (pool, server, span) in tracking {
+        if !server.tracked().is_some_and(|it| known.contains(&it)) {
+            let reason = format!(
+                "track: {pool}/{} cannot track this name; write \"POOL/SERVER\" for a server of \
+                 this file that has no track itself",
+                server.name
+            );
+            problems.report(span.unwrap_or(&(0..0)), reason);
         }
     }
 }

@@ -10,7 +10,9 @@ use super::check;
 use crate::base::name::{ServerName, check_name};
 use crate::model::config::MAX_CONNECTIONS_RANGE;
 use crate::model::pool::WEIGHT_RANGE;
-use crate::model::{Check, Endpoint, HostServers, ResolvedAddresses, Server, ServerCheck};
+use crate::model::{
+    AdminState, Check, Endpoint, HostServers, ResolvedAddresses, Server, ServerCheck,
+};
 use crate::parser::fields::{Fields, Value, type_name};
 use crate::parser::value;
 
@@ -39,6 +41,8 @@ struct Options {
     weight: Option<u32>,
     max_connections: Option<u32>,
     backup: Option<bool>,
+    disabled: bool,
+    track: Option<String>,
     check: ServerCheck,
 }
 
@@ -96,9 +100,11 @@ fn read_table(mut fields: Fields<'_>, port: Option<u16>) -> Option<ServerKeys> {
     let options = Options {
         check_port: fields.read("check_port", value::port),
         agent_port: fields.read("agent_port", value::port),
-        weight: fields.read("weight", value::number(WEIGHT_RANGE)),
+        weight: fields.read("weight", value::number(0..=*WEIGHT_RANGE.end())),
         max_connections: fields.read("max_connections", value::number(MAX_CONNECTIONS_RANGE)),
         backup: fields.read("backup", value::boolean),
+        disabled: fields.read("disabled", value::boolean).unwrap_or_default(),
+        track: fields.read("track", |value| value::text(value).map(str::to_owned)),
         check: ServerCheck {
             interval: fields.read("interval", value::duration(check::INTERVAL_RANGE)),
             rise: fields.read("rise", value::number(check::COUNT_RANGE)),
@@ -157,6 +163,12 @@ fn to_entry(name: ServerName, keys: ServerKeys, check: &Check) -> ServerEntry {
         weight: options.weight.unwrap_or(Server::WEIGHT),
         max_connections: options.max_connections,
         backup: options.backup.unwrap_or_default(),
+        disabled: options.disabled,
+        admin: match options.disabled {
+            true => AdminState::Maint,
+            false => AdminState::Ready,
+        },
+        track: options.track,
         check: options.check,
         ..Server::new(name, address, check_port, agent_port)
     };

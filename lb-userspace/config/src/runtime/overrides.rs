@@ -50,7 +50,7 @@ pub struct Override {
     presence: Option<Presence>,
 }
 
-/// An override of the administrative state. A server without this override is `ready`.
+/// An override of the administrative state. A server without this override has the state in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum StateOverride {
@@ -60,6 +60,8 @@ enum StateOverride {
         deadline_ms: Option<u64>,
     },
     Maint,
+    /// Only for a server that the file disables.
+    Ready,
 }
 
 /// Whether a server was added or removed.
@@ -170,15 +172,17 @@ impl Overrides {
                 state,
                 deadline_ms,
             } => {
+                let name = (pool, server);
+                let is_disabled = find_server(file, &name).is_ok_and(|it| it.disabled);
                 let state = match state {
-                    AdminState::Ready => None,
+                    AdminState::Ready => is_disabled.then_some(StateOverride::Ready),
                     AdminState::Maint => Some(StateOverride::Maint),
                     AdminState::Drain => Some(StateOverride::Drain {
                         start: StartTime::now(clock),
                         deadline_ms,
                     }),
                 };
-                self.change_server(file, clock, (pool, server), |server_override| {
+                self.change_server(file, clock, name, |server_override| {
                     server_override.state = state
                 })
             }
@@ -392,7 +396,31 @@ impl Overrides {
         for (name, server_override) in &self.0 {
             server_override.apply_to(name, &mut config, Some(clock));
         }
+        copy_tracked_states(&mut config);
         config
+    }
+}
+
+/// Gives each server with `track` the state of the tracked server, unless its own is stricter.
+fn copy_tracked_states(config: &mut Config) {
+    let mut states = BTreeMap::new();
+    for (name, pool) in &config.pools {
+        for server in pool
+            .servers
+            .iter()
+            .filter(|it| it.admin != AdminState::Ready)
+        {
+            states.insert(
+                format!("{name}/{}", server.name),
+                (server.admin, server.drain),
+            );
+        }
+    }
+    for server in config.pools.values_mut().flat_map(|pool| &mut pool.servers) {
+        let tracked = server.track.as_ref().and_then(|name| states.get(name));
+        if let Some(&state) = tracked.filter(|(admin, _)| *admin > server.admin) {
+            (server.admin, server.drain) = state;
+        }
     }
 }
 
@@ -446,6 +474,7 @@ impl Override {
             if let (Some(state), Some(clock)) = (self.state, clock) {
                 (server.admin, server.drain) = match state {
                     StateOverride::Maint => (AdminState::Maint, None),
+                    StateOverride::Ready => (AdminState::Ready, None),
                     StateOverride::Drain { start, deadline_ms } => {
                         let since = clock.now.checked_sub(start.elapsed(clock));
                         let since = since.unwrap_or(clock.now);
@@ -464,6 +493,7 @@ impl fmt::Display for Override {
         let weight = self.weight.map(|weight| format!("weight {weight}"));
         let state = self.state.map(|state| match state {
             StateOverride::Maint => "maint".to_owned(),
+            StateOverride::Ready => "ready".to_owned(),
             StateOverride::Drain {
                 deadline_ms: None, ..
             } => "drain".to_owned(),
