@@ -91,6 +91,15 @@ pub(super) fn improve(source: &mut SourceConfig) {
         .filter(|it| pools.contains(&it.pool))
     {
         (service.queue_timeout, service.queue_when) = (None, None);
-        (service.on_change, service.on_down) = (None, None);
+        service.on_change = None;
+        // `on_down` also applies to maintenance, and scripts rely on `disable server` keeping sessions.
+        service
+            .on_down
+            .take_if(|action| !source.socket.admin || *action != ConnectionAction::Keep);
+        if service.on_down.is_some() {
+            let reason = "as in HAProxy, sessions stay open after `disable server`, and on a server \
+                          that is DOWN. Remove this key if no script needs that";
+            source.notes.info(service.line, "on_down", reason);
+        }
     }
 }

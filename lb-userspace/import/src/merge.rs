@@ -47,7 +47,37 @@ pub(super) fn merge_pools(source: &mut SourceConfig) {
         }
     }
     source.pools = kept;
-    remove_unused_roles(source);
+    let with_leader = share_leader_checks(&mut source.pools);
+    remove_unused_roles(source, &with_leader);
+}
+
+/// Adds the leader's check to the separate pools for the replicas of a cluster, in which a healthy
+/// leader would otherwise be DOWN. Returns the names of these pools.
+fn share_leader_checks(pools: &mut [Pool]) -> BTreeSet<String> {
+    let check_addresses = |pool: &Pool| {
+        BTreeSet::from_iter(pool.servers.iter().map(|server| {
+            let mut address = server.address.clone();
+            address.port = server
+                .check_port
+                .or(pool.check.port)
+                .unwrap_or(address.port);
+            address.to_string()
+        }))
+    };
+    let (leaders, others): (Vec<_>, Vec<_>) = pools
+        .iter_mut()
+        .partition(|pool| pool.route() == Route::Leader);
+    let leaders = BTreeMap::from_iter(leaders.iter().map(|pool| (check_addresses(pool), pool)));
+    let mut names = BTreeSet::new();
+    for pool in others {
+        if let Some(leader) = leaders.get(&check_addresses(pool))
+            && let Some(request) = merge_requests(&pool.check.request, &leader.check.request)
+        {
+            pool.check.request = request;
+            names.insert(pool.name.clone());
+        }
+    }
+    names
 }
 
 /// Returns a text that is equal for pools that differ only in their names and their role checks.
@@ -83,8 +113,8 @@ fn any_replica(request: &CheckRequest) -> CheckRequest {
 }
 
 /// Removes `replica` from services whose pool tests the same path. Turns the role check of a pool
-/// into a plain health check if all its services use the same replicas.
-fn remove_unused_roles(source: &mut SourceConfig) {
+/// into a plain health check if all its services use the same replicas, except in `with_leader`.
+fn remove_unused_roles(source: &mut SourceConfig, with_leader: &BTreeSet<String>) {
     let mut by_pool: BTreeMap<String, Vec<&mut Service>> = BTreeMap::new();
     for service in &mut source.services {
         by_pool
@@ -106,7 +136,7 @@ fn remove_unused_roles(source: &mut SourceConfig) {
         }
         let needs_roles =
             |service: &&mut Service| service.route != Route::Replicas || service.replica.is_some();
-        if services.iter().any(needs_roles) {
+        if services.iter().any(needs_roles) || with_leader.contains(&pool.name) {
             continue;
         }
         pool.check.request = CheckRequest::Health(health.clone());

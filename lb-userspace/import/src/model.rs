@@ -104,6 +104,9 @@ pub(super) struct Server {
     pub(super) max_connections: Option<u32>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) backup: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) disabled: bool,
+    pub(super) track: Option<String>,
     #[serde(flatten)]
     pub(super) check: ServerCheck,
 }

@@ -1,5 +1,6 @@
 //! The tests of the public interface. They are one program, which compiles faster than several.
 
+mod clusters;
 mod direct;
 mod import;
 mod proxy_protocol;

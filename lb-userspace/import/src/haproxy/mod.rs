@@ -116,6 +116,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
         targets: 0,
     };
     builder.run()?;
+    tracking::resolve_tracked_states(&proxies, &mut source);
     Ok(source)
 }
 

@@ -89,6 +89,8 @@ pub(super) fn build_pool(proxy: &Proxy, name: String, listen: u16, notes: &mut N
             weight: options.weight.filter(|weight| *weight != 1),
             max_connections: options.max_connections.filter(|count| *count > 0),
             backup: options.backup,
+            disabled: options.disabled,
+            track: options.track.clone(),
             check: ServerCheck {
                 interval: Some(interval).filter(|interval| *interval != pool_interval),
                 rise: own_threshold(rise, pool.check.rise, CheckDefaults::RISE),
@@ -135,16 +137,23 @@ fn find_usable_servers<'a>(
 ) -> Vec<(&'a Server, ServerAddress)> {
     let mut usable_servers: Vec<(&Server, ServerAddress)> = Vec::new();
     let mut addresses = ServerAddresses::default();
-    for server in &proxy.servers {
+    // A placeholder must not take the address of a server that is in use.
+    let mut servers = Vec::from_iter(&proxy.servers);
+    servers.sort_by_key(|server| server.options.is_parked());
+    for server in servers {
         let address = ServerAddress {
             host: server.host.clone(),
             port: server.port.for_listener(listen).unwrap_or_default(),
         };
         match addresses.add(&address) {
             Ok(()) => usable_servers.push((server, address)),
+            Err(why) if server.options.is_parked() => {
+                notes.warn_minor(server.line, server.summary.clone(), why)
+            }
             Err(why) => notes.warn(server.line, server.summary.clone(), why),
         }
     }
+    usable_servers.sort_by_key(|(server, _)| server.line);
     usable_servers
 }
 

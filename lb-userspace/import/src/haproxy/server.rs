@@ -289,6 +289,11 @@ fn report_option(line: &Line, key: &str, notes: &mut Notes) {
 }
 
 impl ServerOptions {
+    /// Returns true if the server gets no clients before a command changes it.
+    pub(super) fn is_parked(&self) -> bool {
+        self.disabled || self.weight == Some(0)
+    }
+
     /// Returns the TLS settings for health checks. `is_required` is set if the section requires
     /// TLS.
     pub(super) fn check_tls(&self, is_required: bool) -> Option<Tls> {
@@ -343,10 +348,6 @@ impl Server {
             "`lb` only supports TCP ports"
         } else if spec.is_any() {
             "it is not the address of a host"
-        } else if options.disabled || options.weight == Some(0) {
-            let note = "the server is not imported. Use `lb add` to add it";
-            notes.warn_minor(line.number, summary, note);
-            return None;
         } else if let Some(port) = Port::parse(&spec.port) {
             let host = match spec.address() {
                 Some(IpAddr::V6(address)) => Host::Address(address.to_canonical()),

@@ -321,6 +321,8 @@ impl Builder<'_> {
                     let servers = pools::build_pool(fallback, fallback.name.clone(), port, notes);
                     pools::add_fallback(&mut pool, &servers, notes);
                 }
+                // The resets of the system replace those of the section.
+                None if self.options.improve && pool.check.system().is_some() => {}
                 None => resets::separate_reset_causes(proxy, &mut pool),
             }
             pool
@@ -476,8 +478,11 @@ impl Builder<'_> {
         let backup_count = pool.servers.iter().filter(|server| server.backup).count();
         // A `server-template` is imported as one server, but its host name can have several
         // addresses. So it counts as more than one server.
-        let regular_server_count =
-            pool.servers.len() - backup_count + usize::from(backend.has_template);
+        let regular_servers = pool
+            .servers
+            .iter()
+            .filter(|it| !it.backup && !it.disabled && it.weight != Some(0));
+        let regular_server_count = regular_servers.count() + usize::from(backend.has_template);
         let uses_one_backup = backup_count > 1 && !backend.all_backups && !pool.has_fallback;
         let has_limits = pool
             .servers

@@ -1,12 +1,12 @@
 //! Converts `track`: a server that is UP while a server of another section is UP.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::proxy::Proxy;
 use super::server::{Port, Server, ServerOptions};
 use crate::ImportError;
 use crate::limits::Budget;
-use crate::model::Notes;
+use crate::model::{Notes, SourceConfig};
 
 /// The sections that have servers, by name: their position, and the positions of their servers by
 /// name. A `listen` and a `backend` can have the same name.
@@ -63,6 +63,39 @@ pub(super) fn copy_tracked_checks(
         proxy.connect_timeout = connect_timeout;
     }
     Ok(())
+}
+
+/// Keeps `track` only if commands on HAProxy's socket can change the tracked server. In the other
+/// cases, the server gets the state that the tracked server has in the file.
+pub(super) fn resolve_tracked_states(proxies: &[Proxy], source: &mut SourceConfig) {
+    let disabled = BTreeSet::from_iter(proxies.iter().flat_map(|proxy| {
+        let servers = proxy.servers.iter().filter(|it| it.options.disabled);
+        servers.map(|server| format!("{}/{}", proxy.name, server.name))
+    }));
+    let imported = BTreeSet::from_iter(source.pools.iter().flat_map(|pool| {
+        let servers = pool.servers.iter().filter(|it| it.track.is_none());
+        servers.map(|server| format!("{}/{}", pool.name, server.name))
+    }));
+    let has_commands = source.socket.admin;
+    for pool in &mut source.pools {
+        for server in &mut pool.servers {
+            let Some(tracked) = server
+                .track
+                .take_if(|it| !has_commands || !imported.contains(it))
+            else {
+                continue;
+            };
+            server.disabled |= disabled.contains(&tracked);
+            if has_commands {
+                let reason = format!(
+                    "commands such as `disable server` for the tracked servers do not reach this \
+                     section. Let the scripts name {}/SERVER",
+                    pool.name
+                );
+                source.notes.warn_minor(pool.line, "track", reason);
+            }
+        }
+    }
 }
 
 /// Returns the section that all servers of `proxy` track, and the servers of `proxy` with the check
