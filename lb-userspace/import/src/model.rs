@@ -434,6 +434,24 @@ impl Service {
         }
     }
 
+    /// Selects the proxy for a `line` that turns on TCP keepalives, which the kernel path cannot send.
+    /// Call this after `idle_timeout` is set.
+    pub(super) fn send_keepalives(&mut self, line: &Line, notes: &mut Notes) {
+        if self
+            .idle_timeout
+            .is_some_and(|it| it <= Duration::from_secs(60))
+        {
+            return line.info(
+                "not imported: idle connections end before a keepalive is due",
+                notes,
+            );
+        }
+        self.mode = Some(Mode::Proxy);
+        let reason = "mode = \"proxy\", which sends keepalives after 60 s of silence. If the clients \
+                      or the servers send their own, remove `mode` to use the faster kernel path";
+        line.info(reason, notes);
+    }
+
     /// Makes all clients begin with a header of the PROXY protocol, as `line` does. Call this after
     /// the access rules are set.
     pub(super) fn expect_proxy_headers(&mut self, line: &Line, notes: &mut Notes) {

@@ -347,6 +347,8 @@ struct ServerBlock {
     listen: Vec<Line>,
     proxy_pass: Option<Line>,
     resolver: Option<Line>,
+    /// The line `proxy_socket_keepalive on`.
+    keepalives: Option<Line>,
     idle: Option<Duration>,
     /// How many other servers are tried if a connection is refused. `None`: the default of `lb`.
     retries: Option<u8>,
@@ -392,6 +394,9 @@ impl ServerBlock {
                     );
                 }
                 "limit_conn_zone" => {}
+                "proxy_socket_keepalive" if line.lowercase_word(1) == "on" => {
+                    server.keepalives = Some(line.clone())
+                }
                 "proxy_protocol" => {
                     server.send_proxy = match line.lowercase_word(1).as_str() {
                         "off" => None,
@@ -502,7 +507,7 @@ impl ServerBlock {
             for word in line.words_from(2) {
                 let option = word.split_once('=').unwrap_or((word, ""));
                 if is_valid_option(line, option, &mut source.notes)
-                    && !matches!(option.0, "ipv6only" | "proxy_protocol")
+                    && !matches!(option.0, "ipv6only" | "proxy_protocol" | "so_keepalive")
                 {
                     line.with_words(&["listen", word])
                         .report_omitted(&DIRECTIVES.nginx, &mut source.notes);
@@ -532,6 +537,14 @@ impl ServerBlock {
                 let idle = self.idle;
                 service.idle_timeout =
                     Some(idle.unwrap_or_else(|| default_time("nginx", "proxy_timeout")));
+                let mut values = line
+                    .words
+                    .iter()
+                    .filter_map(|it| it.strip_prefix("so_keepalive="));
+                let to_clients = values.any(|value| value != "off").then_some(line);
+                for line in self.keepalives.iter().chain(to_clients) {
+                    service.send_keepalives(line, &mut source.notes);
+                }
                 service.on_down = Some(ConnectionAction::Keep);
                 service.source = self.client_connections.map(|limit| SourceLimits {
                     connections: Some(limit),

@@ -114,3 +114,24 @@ fn comments_have_no_marks_of_the_manual() {
         );
     }
 }
+
+#[test]
+fn keepalives_select_the_proxy() {
+    let haproxy = |lines| section(&format!("listen db\n bind :1\n {lines}"));
+    let nginx = |lines| format!("stream {{ server {{ {lines}; proxy_pass 10.0.0.1:81; }} }}");
+    for (text, is_proxied) in [
+        (haproxy("option tcpka"), true),
+        (haproxy("option clitcpka"), true),
+        (haproxy("option srvtcpka"), true),
+        (haproxy("option srvtcpka\n no option srvtcpka"), false),
+        (haproxy("option tcpka\n timeout client 50s"), false),
+        (nginx("listen 1 so_keepalive=on"), true),
+        (nginx("listen 1 so_keepalive=off"), false),
+        (nginx("listen 1; proxy_socket_keepalive on"), true),
+    ] {
+        let (config, result) = convert(&text, false);
+        let mode = config.services.values().next().unwrap().mode;
+        assert_eq!(mode == lb_config::Mode::Proxy, is_proxied, "{text}");
+        assert_eq!(result.warnings, []);
+    }
+}

@@ -487,16 +487,8 @@ impl<'a> Comparison<'a> {
         import.arg("import").arg(&path);
         import.args(["--interface", NIC, "--address", &address::VIP.to_string()]);
         let import = import.output().unwrap();
-        // `lb import` only succeeds if it has no difference in behavior to warn about. That of
-        // keepalives only shows behind a firewall.
-        let warnings = String::from_utf8_lossy(&import.stderr);
-        let is_only_keepalives =
-            warnings.lines().count() == 1 && warnings.contains("sends no keepalives");
-        assert!(
-            import.status.success() || is_only_keepalives,
-            "{}: {import:?}",
-            file.name
-        );
+        // `lb import` only succeeds if it has no difference in behavior to warn about.
+        assert!(import.status.success(), "{}: {import:?}", file.name);
         let toml = String::from_utf8(import.stdout).unwrap();
         let mut balancer = Balancer::with_configuration(lab, &toml).unwrap();
         balancer.start_process().unwrap();

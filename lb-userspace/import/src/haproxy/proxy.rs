@@ -51,6 +51,10 @@ pub(super) struct Proxy {
     pub(super) retries: Option<u8>,
     /// The line `option redispatch`.
     pub(super) redispatch: Option<Line>,
+    /// The line that turns on TCP keepalives to the clients.
+    pub(super) client_keepalives: Option<Line>,
+    /// The line that turns on TCP keepalives to the servers.
+    pub(super) server_keepalives: Option<Line>,
     pub(super) balance: Option<Line>,
     pub(super) all_backups: bool,
     pub(super) stick: Option<Stickiness>,
@@ -156,6 +160,12 @@ impl Proxy {
             ("mode", _) => {}
             ("balance", _) => self.balance = Some(line.clone()),
             ("option", "allbackups") => self.all_backups = true,
+            ("option", "clitcpka") => self.client_keepalives = Some(line.clone()),
+            ("option", "srvtcpka") => self.server_keepalives = Some(line.clone()),
+            ("option", "tcpka") => {
+                self.client_keepalives = Some(line.clone());
+                self.server_keepalives = Some(line.clone());
+            }
             ("log", _) => self.logs.push(line.clone()),
             ("option", "tcplog" | "httplog" | "httpslog") => self.log_option = Some(line.clone()),
             ("disabled", _) => self.disabled = true,
@@ -178,6 +188,8 @@ impl Proxy {
             ("stick", _) => self.read_stick(line, notes),
             // `no …` reverts an earlier line, for example one of a `defaults` section.
             ("no", "option") if line.lowercase_word(2) == "allbackups" => self.all_backups = false,
+            ("no", "option") if line.word(2) == "clitcpka" => self.client_keepalives = None,
+            ("no", "option") if line.word(2) == "srvtcpka" => self.server_keepalives = None,
             ("no", "log") => self.logs.clear(),
             ("no", "option") if line.lowercase_word(2).ends_with("log") => self.log_option = None,
             ("no", "option") if line.lowercase_word(2) == "redispatch" => self.redispatch = None,

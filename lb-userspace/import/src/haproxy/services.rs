@@ -433,6 +433,13 @@ impl Builder<'_> {
             mode.warn_minor(reason, notes);
         }
         service.idle_timeout = Some(frontend.idle_timeout(backend, notes));
+        for line in frontend
+            .client_keepalives
+            .iter()
+            .chain(&backend.server_keepalives)
+        {
+            service.send_keepalives(line, notes);
+        }
         service.max_connections = max_connections;
         // Drop SYNs at the limit. Clients then retransmit them until a connection is free, as they
         // do if HAProxy is full.
@@ -441,6 +448,7 @@ impl Builder<'_> {
             let retries = backend.retries;
             service.retries = retries.filter(|retries| *retries < lb_config::Service::RETRIES);
             if let Some(line) = &backend.redispatch
+                && service.mode.is_none()
                 && is_balanced_in_connect(address, pool)
             {
                 line.warn_minor(NO_LOCAL_RETRIES, notes);
