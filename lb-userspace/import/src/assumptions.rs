@@ -1,6 +1,6 @@
 //! Explains the rules that `lb import` adds on a guess, and what to write if the guess is wrong.
 
-use lb_config::Route;
+use lb_config::{CheckKind, Route};
 
 use super::model::{CheckRequest, Pool, Role, RoleQuery, Service};
 use super::systems;
@@ -8,7 +8,7 @@ use super::systems;
 /// Returns the comments for a pool with these services. `has_system` is true if the pool is written
 /// with `system`, so that its keys are removed with `false`.
 pub(super) fn describe(pool: &Pool, services: &[&Service], has_system: bool) -> Vec<String> {
-    let CheckRequest::Role { kind, .. } = &pool.check.request else {
+    let CheckRequest::Role { kind, health, .. } = &pool.check.request else {
         return Vec::new();
     };
     let remove = |key: &str| match has_system {
@@ -30,6 +30,9 @@ pub(super) fn describe(pool: &Pool, services: &[&Service], has_system: bool) -> 
     if has_route(Route::Leader) {
         let test = match leader_path {
             Some(path) => format!("add `path = \"{path}\"` to `check`"),
+            None if matches!(health, CheckKind::Http { .. }) => {
+                "move the test of `leader` to `check`".to_owned()
+            }
             None => "add the condition of `leader` to `check` as `expect`".to_owned(),
         };
         comments.push(format!(

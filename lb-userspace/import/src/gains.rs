@@ -51,6 +51,18 @@ pub(super) fn describe(
     })
 }
 
+/// Returns a sentence about the limits of `--improve`, if the pool's system is unknown.
+pub(super) fn describe_unknown_system(pool: &Pool) -> Option<String> {
+    let effect = match pool.route() {
+        Route::Leader => "only resets the connections to a former leader",
+        _ => "changes nothing",
+    };
+    pool.check
+        .system()
+        .is_none()
+        .then(|| format!("Its system is unknown, so `--improve` {effect}."))
+}
+
 /// Returns true if the cluster's member list may add servers. It has the database's own ports, not
 /// those of a connection pooler, and names that the scripts for HAProxy's socket do not know.
 pub(super) fn can_discover(pool: &Pool, source: &SourceConfig) -> bool {
@@ -66,7 +78,15 @@ pub(super) fn can_discover(pool: &Pool, source: &SourceConfig) -> bool {
 }
 
 /// Removes the settings that would override the timing, the queue and the resets of a known system.
+/// With any system, clients leave a former leader.
 pub(super) fn improve(source: &mut SourceConfig) {
+    for service in source
+        .services
+        .iter_mut()
+        .filter(|it| it.route == Route::Leader)
+    {
+        service.on_change = None;
+    }
     for pool in source
         .pools
         .iter_mut()

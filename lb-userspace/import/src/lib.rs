@@ -15,6 +15,7 @@ mod gains;
 mod haproxy;
 mod keepalived;
 mod keepalived_parameters;
+mod leader_checks;
 mod limits;
 mod line;
 mod mapping;
@@ -53,6 +54,8 @@ pub struct ImportOptions {
     pub addresses: Vec<IpAddr>,
     /// Whether pools of a known system get its queue, timing, resets and discovery, as with `lb init`.
     pub improve: bool,
+    /// The pools whose check only the leader passes.
+    pub leader_checks: Vec<String>,
     /// Whether `lb` adds the addresses of the listeners, as `lb run` does with a `haproxy.cfg`.
     pub adds_addresses: bool,
     /// The environment variables, which a `haproxy.cfg` can use.
@@ -229,6 +232,7 @@ fn convert(
         Program::Nginx => nginx::read(files, options)?,
         Program::Keepalived => keepalived::read(files)?,
     };
+    leader_checks::declare(&options.leader_checks, &mut source);
     ranges::limit_values(&mut source);
     proxy_mode::remove_chains(&mut source);
     address::remove_unusable_listeners(&mut source);

@@ -35,6 +35,7 @@ pub(super) fn merge_pools(source: &mut SourceConfig) {
         });
         if let Some((index, request)) = merged {
             kept[index].check.request = request;
+            kept[index].sentinel = kept[index].sentinel.take().or(pool.sentinel);
             new_names.insert(pool.name, kept[index].name.clone());
         } else {
             candidates.push(kept.len());
@@ -74,6 +75,7 @@ fn share_leader_checks(pools: &mut [Pool]) -> BTreeSet<String> {
             && let Some(request) = merge_requests(&pool.check.request, &leader.check.request)
         {
             pool.check.request = request;
+            pool.sentinel.clone_from(&leader.sentinel);
             names.insert(pool.name.clone());
         }
     }

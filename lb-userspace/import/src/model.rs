@@ -91,6 +91,8 @@ pub(super) struct Pool {
     /// Whether the pool includes the servers of a second section, for the case that the first
     /// section has no available server.
     pub(super) has_fallback: bool,
+    /// The name under which Redis Sentinels monitor the primary.
+    pub(super) sentinel: Option<String>,
 }
 
 /// A server. If a field is `None`, the default of `lb` applies.
@@ -298,6 +300,14 @@ pub(super) enum RoleQuery {
         request: Box<CheckKind>,
         leader: Option<Condition>,
         replica: Option<Condition>,
+    },
+    /// A health check that only the leader passes.
+    Leader {
+        request: Box<CheckKind>,
+        /// The answer of a replica, if it is known.
+        replica: Option<Pattern>,
+        /// Whether a server is known to lead only after an election.
+        is_elected: bool,
     },
     /// `hello` in MongoDB's protocol.
     Mongo,
@@ -530,6 +540,11 @@ impl Notes {
         reason: impl Into<String>,
     ) {
         self.add(line, directive.into(), reason.into(), Severity::Minor);
+    }
+
+    /// Removes the notes about these lines.
+    pub(super) fn remove_lines(&mut self, lines: &BTreeSet<usize>) {
+        self.0.retain(|note| !lines.contains(&note.line));
     }
 
     /// Adds the notes of `other`, in place of the minor warnings about the same lines.

@@ -12,7 +12,7 @@ use toml::Table;
 use super::files::Files;
 use super::model::{Note, Pool, Service, SourceConfig};
 use super::pool_keys::pool_keys;
-use super::{ImportOptions, assumptions, gains, systems};
+use super::{ImportOptions, assumptions, gains, leader_checks, systems};
 
 /// The keys that do not belong to a pool or service.
 #[derive(Serialize)]
@@ -101,6 +101,15 @@ pub(super) fn write(
             .into_iter()
             .chain(&losses);
         remarks.extend(important.map(|text| format!("pool {}: {text}", pool.name)));
+        let gaps = [
+            leader_checks::describe_missing_roles(pool),
+            gains::describe_unknown_system(pool).filter(|_| options.improve),
+        ];
+        remarks.extend(
+            gaps.iter()
+                .flatten()
+                .map(|text| format!("pool {}: {text}", pool.name)),
+        );
         comments.extend(losses);
         let comments = comments.into_iter();
         let comments: String = comments.map(|comment| format_comment(&comment)).collect();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lb_config::print::duration;
 use lb_config::toml_text::to_table;
-use lb_config::{CheckKind, Condition};
+use lb_config::{CheckKind, Condition, Pattern};
 use serde::Serialize;
 use toml::{Table, Value, toml};
 
@@ -26,11 +26,14 @@ struct PoolKeys<'a> {
 
 /// Returns all keys of a pool, without `system`.
 pub(super) fn pool_keys(pool: &Pool) -> Table {
-    let (mut check, role) = match &pool.check.request {
+    let (mut check, mut role) = match &pool.check.request {
         CheckRequest::Health(kind) => (request_keys(kind), Table::new()),
         CheckRequest::Role { kind, .. } => role_check(kind, &pool.check),
     };
     check.extend(to_table(&pool.check));
+    if let Some(name) = &pool.sentinel {
+        role.insert("sentinel".to_owned(), name.as_str().into());
+    }
     to_table(&PoolKeys {
         slow_start: pool.slow_start,
         send_proxy: pool.send_proxy,
@@ -124,6 +127,17 @@ fn role_check(kind: &RoleQuery, check: &Check) -> (Table, Table) {
             }
             (request_keys(request), role)
         }
+        RoleQuery::Leader {
+            request,
+            replica,
+            is_elected,
+        } => {
+            let (check, mut role) = leader_check(request, replica.as_ref());
+            if *is_elected {
+                role.extend(toml! { evidence = "raft" });
+            }
+            (check, role)
+        }
         RoleQuery::Mongo => {
             let keys = ["leader", "replica", "term", "node", "leader_node"];
             (
@@ -132,6 +146,44 @@ fn role_check(kind: &RoleQuery, check: &Check) -> (Table, Table) {
             )
         }
     }
+}
+
+/// Returns the tables `check` and `role` for a `request` that only the leader passes.
+fn leader_check(request: &CheckKind, replica: Option<&Pattern>) -> (Table, Table) {
+    let CheckKind::Tcp { send, expect } = request else {
+        let role = page_test(request).map(|test| ("leader".to_owned(), test));
+        return (
+            request_keys(&CheckKind::http_get(None)),
+            Table::from_iter(role),
+        );
+    };
+    let patterns = Vec::from_iter(expect.iter().chain(replica).cloned());
+    let check = CheckKind::Tcp {
+        send: send.clone(),
+        expect: server_protocols::any_of(&patterns),
+    };
+    let conditions = patterns
+        .into_iter()
+        .map(|it| condition_keys(&Condition::Contains(it)));
+    let keys = ["leader", "replica"].map(String::from).into_iter();
+    (request_keys(&check), keys.zip(conditions).collect())
+}
+
+/// Returns the path and the expected text of an HTTP check, as a value for a key of `role`.
+fn page_test(request: &CheckKind) -> Option<Value> {
+    let CheckKind::Http {
+        path, expect_body, ..
+    } = request
+    else {
+        return None;
+    };
+    let path = Value::from(path.clone()?);
+    let Some(pattern) = expect_body else {
+        return Some(path);
+    };
+    let mut test = Table::from_iter([("path".to_owned(), path)]);
+    test.extend(to_table(&Condition::Contains(pattern.clone())));
+    Some(test.into())
 }
 
 /// Returns the table `role` of the system Patroni, with the paths of the imported file.

@@ -135,3 +135,93 @@ fn keepalives_select_the_proxy() {
         assert_eq!(result.warnings, []);
     }
 }
+
+#[test]
+fn a_leader_check_is_recognized_or_can_be_declared() {
+    let declared = ImportOptions {
+        leader_checks: vec!["db".to_owned()],
+        ..ImportOptions::default()
+    };
+    for (check, is_known) in [
+        (
+            "tcp-check\n tcp-check expect string 'master is running'",
+            true,
+        ),
+        ("tcp-check\n tcp-check expect string 'is running'", false),
+        ("httpchk /v1/sys/health", true),
+        ("httpchk /v1/sys/health?standbyok=true", false),
+        (
+            "httpchk /v1/sys/health\n http-check expect status 200,429",
+            false,
+        ),
+        ("httpchk /api/leader-check", true),
+        (
+            "httpchk GET /ws/v1/cluster/info\n http-check expect string ACTIVE",
+            true,
+        ),
+        ("httpchk GET /ws/v1/cluster/info", false),
+        ("httpchk GET /\n http-check expect status 200", false),
+    ] {
+        let text = section(&format!("listen db\n bind :1\n option {check}"));
+        let (config, result) = convert(&text, true);
+        let (service, remarks) = (&config.services["db"], result.remarks.concat());
+        assert_eq!(service.route == Route::Leader, is_known, "{check}");
+        assert_eq!(
+            service.on_change == ConnectionAction::Reset,
+            is_known,
+            "{check}"
+        );
+        assert_eq!(remarks.contains("--leader-check db"), !is_known, "{check}");
+        assert!(remarks.contains("Its system is unknown"));
+        assert_eq!(
+            convert_with(&text, &declared).0.services["db"].route,
+            Route::Leader
+        );
+    }
+    for (name, expected) in [("db", "must expect a text"), ("other", "no pool")] {
+        let (_, result) = convert_with(&section(&format!("listen {name}\n bind :1")), &declared);
+        assert!(result.warnings[0].message.contains(expected));
+    }
+}
+
+#[test]
+fn a_check_of_keepalived_can_be_declared() {
+    let text = "virtual_server 10.0.0.9 80 {\n real_server 10.0.0.1 80 {\n HTTP_GET {\n }\n }\n}\n";
+    let options = ImportOptions {
+        leader_checks: convert(text, false)
+            .0
+            .pools
+            .keys()
+            .map(ToString::to_string)
+            .collect(),
+        ..ImportOptions::default()
+    };
+    let (config, _) = convert_with(text, &options);
+    assert_eq!(
+        config.services.values().next().unwrap().route,
+        Route::Leader
+    );
+}
+
+#[test]
+fn the_votes_of_sentinels_name_the_primary() {
+    let votes = r"backend votes
+        option tcp-check
+        tcp-check send SENTINEL\ get-master-addr-by-name\ cache\r\n
+        tcp-check expect string 10.0.0.1";
+    let redis = r"listen db
+        bind :1
+        option tcp-check
+        tcp-check send info\ replication\r\n
+        tcp-check expect string role:master
+        use-server a if { srv_is_up(a) } { nbsrv(votes) ge 2 }";
+    for improve in [false, true] {
+        let (_, result) = convert(&(section(votes) + &section(redis)), improve);
+        assert!(result.text.contains("sentinel = \"cache\""));
+        assert!(
+            result.warnings.iter().all(|it| it.is_minor),
+            "{}",
+            result.text
+        );
+    }
+}

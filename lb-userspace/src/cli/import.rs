@@ -30,6 +30,10 @@ pub(super) struct Arguments {
     /// clients wait during a failover, checks are faster, and new members are found
     #[arg(long)]
     improve: bool,
+    /// A pool or backend whose check only the leader passes, if the import does not recognize that.
+    /// Repeat the option for several
+    #[arg(long, value_name = "POOL")]
+    leader_check: Vec<String>,
 }
 
 pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), Failure> {
@@ -38,6 +42,7 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
         interface: interfaces,
         address: addresses,
         improve,
+        leader_check: leader_checks,
     } = arguments;
     let mut inputs = Vec::new();
     for file in files {
@@ -52,6 +57,7 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
         interfaces,
         addresses,
         improve,
+        leader_checks,
         adds_addresses: false,
         variables: haproxy_file::variables(),
     };

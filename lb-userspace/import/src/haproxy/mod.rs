@@ -91,7 +91,9 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
                 source
                     .budget
                     .charge(proxy::server_defaults_size(section), section.line)?;
-                proxies.push(Proxy::read(section, &base_directories, &mut source.notes));
+                let mut proxy = Proxy::read(section, &base_directories, &mut source.notes);
+                proxy.has_leader_check = options.leader_checks.contains(&proxy.name);
+                proxies.push(proxy);
             }
         }
     }

@@ -15,7 +15,7 @@ use crate::mapping::{default_number, default_time};
 use crate::merge::merge_role_queries;
 use crate::model::{self, Check, CheckRequest, Notes, Pool, Role, ServerAddress};
 use crate::names::Names;
-use crate::systems;
+use crate::{leader_checks, systems};
 
 /// The intervals that `lb` accepts.
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_hours(1);
@@ -252,6 +252,7 @@ fn set_check(
     };
     let settings = proxy.check.to_settings(ports, notes);
     pool.check.request = settings.request;
+    leader_checks::convert(pool, proxy.has_leader_check);
     pool.check.port = settings.port.or(ports.check);
     pool.check.headers = settings.headers;
     pool.check.login = settings.login;

@@ -1,14 +1,15 @@
 //! Reports the sections without clients that other programs or rules depend on: ports that show
 //! whether the balancer is running, and the votes of Redis Sentinels.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use lb_config::is_valid_name;
+use lb_config::{Route, is_valid_name};
 
 use super::proxy::Proxy;
 use super::sections::Section;
 use crate::line::Line;
-use crate::model::Notes;
+use crate::model::{Notes, Pool};
+use crate::systems::REDIS;
 
 /// Returns true for a line with which HAProxy answers a probe itself.
 pub(super) fn answers_probes(line: &Line) -> bool {
@@ -34,8 +35,41 @@ pub(super) fn report_probe_port(section: &Section, notes: &mut Notes) -> bool {
     true
 }
 
+/// Sets `sentinel` for the pools whose `use-server` rules count the votes of Sentinels. Returns the
+/// names of their primaries.
+pub(super) fn follow_votes<'a>(
+    proxies: &[Proxy],
+    pools: impl Iterator<Item = (&'a Proxy, &'a mut Pool)>,
+    notes: &mut Notes,
+) -> BTreeSet<String> {
+    let votes = BTreeMap::from_iter(proxies.iter().filter_map(|section| {
+        let primary = section
+            .check
+            .sentinel_primary()
+            .filter(|it| is_valid_name(it))?;
+        Some((format!("nbsrv({})", section.name), primary))
+    }));
+    let (mut primaries, mut converted_lines) = (BTreeSet::new(), BTreeSet::new());
+    for (section, pool) in
+        pools.filter(|(_, it)| it.check.system() == Some(REDIS) && it.route() == Route::Leader)
+    {
+        for rule in &section.server_rules {
+            if let Some(primary) = rule.words.iter().find_map(|word| votes.get(word)) {
+                pool.sentinel = Some(primary.clone());
+                primaries.insert(primary.clone());
+                converted_lines.insert(rule.number);
+                let reason = "`lb` follows the messages that the Sentinels publish on the servers, \
+                              instead of asking each Sentinel. The check's user needs SUBSCRIBE";
+                notes.warn_minor(section.line, "votes of the Sentinels", reason);
+            }
+        }
+    }
+    notes.remove_lines(&converted_lines);
+    primaries
+}
+
 /// Warns if an unused section asks Sentinels for the primary, so that rules can count their votes.
-/// `reported` has the names of the primaries that already have a warning.
+/// `reported` has the names of the primaries that need no further warning.
 pub(super) fn report_votes(section: &Proxy, reported: &mut BTreeSet<String>, notes: &mut Notes) {
     let Some(primary) = section.check.sentinel_primary() else {
         return;

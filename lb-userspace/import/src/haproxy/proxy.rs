@@ -31,8 +31,8 @@ pub(super) struct Proxy {
     pub(super) default_backend: Option<String>,
     /// `use_backend` lines.
     pub(super) use_backend_lines: Vec<Line>,
-    /// True if `use-server` selects servers.
-    pub(super) has_server_rules: bool,
+    /// `use-server` lines.
+    pub(super) server_rules: Vec<Line>,
     pub(super) acls: BTreeMap<String, Vec<Line>>,
     /// `tcp-request` and `http-request` lines with access rules.
     pub(super) connection_rules: Vec<Line>,
@@ -41,6 +41,8 @@ pub(super) struct Proxy {
     /// The option that enables a log line for each connection.
     pub(super) log_option: Option<Line>,
     pub(super) check: CheckLines,
+    /// True if the operator says that only the leader passes the check.
+    pub(super) has_leader_check: bool,
     pub(super) check_timeout: Option<Duration>,
     pub(super) connect_timeout: Option<Duration>,
     client_timeout: Option<Duration>,
@@ -137,7 +139,9 @@ impl Proxy {
             return;
         }
         let (first, second) = (line.lowercase_word(0), line.lowercase_word(1));
-        self.has_server_rules |= first == "use-server";
+        if first == "use-server" {
+            self.server_rules.push(line.clone());
+        }
         match (first.as_str(), second.as_str()) {
             ("bind", _) => self.binds.push(line.clone()),
             ("server", _) => self.servers.extend(Server::read(line, defaults, notes)),

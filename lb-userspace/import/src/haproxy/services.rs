@@ -123,7 +123,11 @@ impl Builder<'_> {
         let backends = self.pools.keys();
         let used = backends.flat_map(|(backend, _)| [Some(backend.index), backend.fallback]);
         let used: BTreeSet<usize> = used.flatten().collect();
-        let mut primaries = BTreeSet::new();
+        let pools = self
+            .pools
+            .iter_mut()
+            .map(|((backend, _), pool)| (&proxies[backend.index], pool));
+        let mut primaries = probes::follow_votes(proxies, pools, &mut self.source.notes);
         for (index, proxy) in proxies.iter().enumerate() {
             if proxy.kind == Kind::Backend && !proxy.disabled && !used.contains(&index) {
                 let reason = "not imported, because no service uses it";
@@ -423,7 +427,7 @@ impl Builder<'_> {
             access::parse_condition(frontend, line.words_from(2)).is_none()
                 && !self.statistics_backends.contains(line.word(1))
         });
-        if !has_ignored_rule && !backend.has_server_rules {
+        if !has_ignored_rule && backend.server_rules.is_empty() {
             self.source.running.backends.insert(service.listen, names);
         }
         let notes = &mut self.source.notes;

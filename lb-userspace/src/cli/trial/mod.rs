@@ -59,6 +59,10 @@ pub(super) struct Arguments {
     /// Try the result of `lb import --improve`
     #[arg(long)]
     improve: bool,
+    /// A pool or backend whose check only the leader passes, if the import does not recognize that.
+    /// Repeat the option for several
+    #[arg(long, value_name = "POOL")]
+    leader_check: Vec<String>,
     /// Print each report as one line of JSON: at the start, on request, and at the end
     #[arg(long)]
     json: bool,
@@ -78,7 +82,7 @@ struct Subject {
 impl Subject {
     fn read(
         paths: &[PathBuf],
-        improve: bool,
+        options: &ImportOptions,
         access: init::AccessOptions,
         runtime: &Runtime,
     ) -> Result<Self, Failure> {
@@ -92,13 +96,9 @@ impl Subject {
             let text = init::configuration_for(url, access, (runtime, &SystemResolver::default()))?;
             return Ok(own(ConfigSource::Text(text)));
         }
-        let options = ImportOptions {
-            improve,
-            variables: haproxy_file::variables(),
-            ..ImportOptions::default()
-        };
+
         let is_toml = paths[0].extension().is_some_and(|end| end == "toml");
-        let imported = match import(haproxy_file::read(paths)?, &options) {
+        let imported = match import(haproxy_file::read(paths)?, options) {
             Err(failure) if is_toml || failure.error == ImportError::AlreadyToml => {
                 return Ok(own(ConfigSource::File(paths[0].clone())));
             }
@@ -126,6 +126,7 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
         sources,
         duration,
         improve,
+        leader_check: leader_checks,
         json,
         access,
     } = arguments;
@@ -133,7 +134,13 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     start_log(Format::Text, LevelFilter::ERROR).map_err(Failure::Log)?;
     open_files::raise_limit();
     let runtime = Runtime::new().map_err(Failure::Runtime)?;
-    let subject = Subject::read(&sources, improve, access, &runtime)?;
+    let options = ImportOptions {
+        improve,
+        leader_checks,
+        variables: haproxy_file::variables(),
+        ..ImportOptions::default()
+    };
+    let subject = Subject::read(&sources, &options, access, &runtime)?;
     let requests = Requests::watch().map_err(Failure::Runtime)?;
     // TMPDIR may be too long for a socket.
     let directory = tempfile::Builder::new()
