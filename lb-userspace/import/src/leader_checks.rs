@@ -132,7 +132,7 @@ pub(super) fn describe_missing_roles(pool: &Pool) -> Option<String> {
     let CheckRequest::Health(check) = &pool.check.request else {
         return None;
     };
-    (pool.servers.len() > 1 && can_show_role(check)).then(|| {
+    (pool.servers.len() > 1 && pool.check.preferred.is_none() && can_show_role(check)).then(|| {
         format!(
             "No leader check was recognized, so each server that passes the check can get \
              clients. If only the leader passes it, add `--leader-check {}`.",

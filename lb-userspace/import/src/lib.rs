@@ -80,9 +80,24 @@ pub struct ImportResult {
 pub struct RunningHaproxy {
     /// Where they can be read, the sockets first.
     pub sources: Vec<StatisticsSource>,
-    /// The backends of each listener. The first one with a usable server gets the clients.
+    /// The backends of each listener. The first one with enough usable servers gets the clients.
     /// A listener is missing if rules decide that `lb` cannot follow.
-    pub backends: BTreeMap<SocketAddr, Vec<String>>,
+    pub backends: BTreeMap<SocketAddr, Vec<RunningBackend>>,
+}
+
+/// How HAProxy selects among the usable servers of a backend, which its statistics do not show.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RunningBackend {
+    /// The name of its section.
+    pub name: String,
+    /// With fewer usable servers, the next backend gets the clients.
+    pub servers_min: u32,
+    /// False if only the first usable backup gets clients.
+    pub uses_all_backups: bool,
+    /// True if the usable server with the lowest ID gets all clients.
+    pub uses_first_server: bool,
+    /// False if the port of a server depends on the port that the client connected to.
+    pub has_fixed_ports: bool,
 }
 
 /// A difference that clients or servers can notice.

@@ -170,6 +170,9 @@ impl Serialize for ServerAddress {
 pub(super) struct Check {
     #[serde(skip)]
     pub(super) request: CheckRequest,
+    /// A stricter HTTP check. Servers that only pass `request` are the last resort.
+    #[serde(skip)]
+    pub(super) preferred: Option<CheckKind>,
     #[serde(skip)]
     pub(super) login: Option<Login>,
     /// `None`: no TLS.

@@ -225,3 +225,50 @@ fn the_votes_of_sentinels_name_the_primary() {
         );
     }
 }
+
+#[test]
+fn lagging_servers_are_the_last_resort_if_a_fallback_accepts_them() {
+    for (rule, default) in [
+        ("stale if { nbsrv(fresh) lt 2 }", "fresh"),
+        ("stale if { nbsrv(fresh) le 1 }", "fresh"),
+        ("fresh if { nbsrv(fresh) ge 2 }", "stale"),
+    ] {
+        for (fresh, stale, is_kept) in [
+            ("/low-lag", "/any-lag", true),
+            ("/replica?lag=1MB", "/replica", true),
+            ("/low-lag", "/writer", false),
+        ] {
+            let text =
+                format!("frontend f\n bind :1\n use_backend {rule}\n default_backend {default}\n")
+                    + &section(&format!("backend fresh\n option httpchk {fresh}"))
+                    + &section(&format!("backend stale\n option httpchk {stale}"));
+            let (config, result) = convert(&text, false);
+            assert_eq!(
+                config.pools["fresh"].check.last_resort.is_some(),
+                is_kept,
+                "{text}"
+            );
+            assert_eq!(result.text.contains("clients are refused"), !is_kept);
+            assert!(result.warnings[0].message.contains("does not count"));
+            let backends = result.running.backends.values().flatten();
+            assert_eq!(
+                Vec::from_iter(backends.map(|it| (&*it.name, it.servers_min))),
+                [("fresh", 2), ("stale", 1)]
+            );
+        }
+    }
+}
+
+#[test]
+fn a_fallback_with_more_servers_adds_them_as_backups() {
+    let own =
+        "listen db\n bind :1\n use_backend all if { nbsrv eq 0 }\n server a 10.0.0.1:81 check\n";
+    let text = own.to_owned() + &section("backend all");
+    let (config, _) = convert(&text, false);
+    assert_eq!(
+        Vec::from_iter(config.pools["db"].servers.iter().map(|it| it.backup)),
+        [false, true]
+    );
+    let (_, by_client) = convert(&text.replace("nbsrv eq 0", "src 10.0.0.7"), false);
+    assert!(by_client.running.backends.is_empty());
+}

@@ -35,9 +35,9 @@ pub(super) enum AclTest {
     /// Exactly one server is available, which the route `leader` ensures without a rule. If the
     /// flag is true, the test is negated.
     OneLeader(bool),
-    /// The section with this name has an available server. If the flag is true, the test is
-    /// negated.
-    HasServer(String, bool),
+    /// The section with this name has at least this many available servers. If the flag is true,
+    /// the test is negated.
+    HasServers(String, u32, bool),
     /// The client has more than this number of open connections.
     ConnectionsAbove(u32),
     /// The client has opened more than this number of connections in the period of the stick table.
@@ -114,12 +114,20 @@ fn parse_term(proxy: &Proxy, words: &[String], unless: bool) -> Option<AclTest> 
         _ if tests.len() != 1 => None,
         "nbsrv" => {
             let fetch = tests[0][0].trim_end_matches(')');
-            let section = fetch.split_once('(').map_or("", |(_, section)| section);
+            let section = fetch
+                .split_once('(')
+                .map_or(&*proxy.name, |(_, section)| section);
             match parse_comparison(values())? {
                 Comparison::Equal(1) => Some(AclTest::OneLeader(is_negated)),
-                Comparison::Above(0) => Some(AclTest::HasServer(section.to_owned(), is_negated)),
-                Comparison::Equal(0) => Some(AclTest::HasServer(section.to_owned(), !is_negated)),
-                _ => None,
+                Comparison::Above(count) => Some(AclTest::HasServers(
+                    section.to_owned(),
+                    count.checked_add(1)?,
+                    is_negated,
+                )),
+                Comparison::Below(count) => {
+                    Some(AclTest::HasServers(section.to_owned(), count, !is_negated))
+                }
+                Comparison::Equal(_) => None,
             }
         }
         // `sc0_conn_cur`, `sc_conn_cur(0)` or `src_conn_cur`.
@@ -141,9 +149,10 @@ fn parse_term(proxy: &Proxy, words: &[String], unless: bool) -> Option<AclTest> 
 enum Comparison {
     Equal(u32),
     Above(u32),
+    Below(u32),
 }
 
-/// Parses `gt 0`, `ge 1`, `eq 1` or `1`. `lt 1` and `le 0` are the same as `eq 0`.
+/// Parses `gt 0`, `ge 1`, `eq 1` or `1`. `eq 0` and `le 0` are the same as `lt 1`.
 fn parse_comparison<'a>(mut words: impl Iterator<Item = &'a String>) -> Option<Comparison> {
     let first = words.next()?.to_ascii_lowercase();
     let (operator, number) = match words.next() {
@@ -152,10 +161,12 @@ fn parse_comparison<'a>(mut words: impl Iterator<Item = &'a String>) -> Option<C
     };
     match (operator, number) {
         _ if words.next().is_some() => None,
+        ("eq", 0) => Some(Comparison::Below(1)),
         ("eq", number) => Some(Comparison::Equal(number)),
         ("gt", number) => Some(Comparison::Above(number)),
         ("ge", 1..) => Some(Comparison::Above(number - 1)),
-        ("lt", 1) | ("le", 0) => Some(Comparison::Equal(0)),
+        ("lt", 1..) => Some(Comparison::Below(number)),
+        ("le", number) => Some(Comparison::Below(u32::checked_add(number, 1)?)),
         _ => None,
     }
 }
@@ -287,8 +298,8 @@ impl<'a> RuleReader<'a> {
                                   if a second server claims to lead, the first one keeps the writes";
                     line.warn_minor(reason, notes);
                 }
-                ("reject", Some(AclTest::HasServer(section, true)))
-                    if section.is_empty() || section == self.backend.name =>
+                ("reject", Some(AclTest::HasServers(section, 1, true)))
+                    if section == proxy.name || section == self.backend.name =>
                 {
                     line.info("`lb` does this without a rule", notes);
                 }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use lb_config::{Check as CheckDefaults, Observe, Route, ServerCheck};
+use lb_config::{Check as CheckDefaults, CheckKind, Observe, Route, ServerCheck};
 
 use super::check::ServerPorts;
 use super::proxy::Proxy;
@@ -164,6 +164,11 @@ pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool, notes: &mut Notes) 
     let has_all_replicas = path.is_none_or(|path| path == systems::patroni_path(Role::Replica));
     pool.has_fallback = merge_fallback(pool, fallback);
     let effect = match (pool.has_fallback, fallback.route()) {
+        (false, _) if add_last_resort(pool, fallback) => {
+            "lagging servers are the last resort. Assumed: all its servers also pass the check of \
+             this section. `role` only marks the preferred servers, so `lb` reports that the pool \
+             has no leader: exclude it from the alert LbNoLeader"
+        }
         (false, _) => "clients are refused, because the checks of this section are different",
         (true, Route::Any) if !has_all_replicas => "clients only reach the leader",
         (true, _) => return,
@@ -172,15 +177,54 @@ pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool, notes: &mut Notes) 
     notes.warn(fallback.line, format!("section {}", fallback.name), reason);
 }
 
+fn addresses(pool: &Pool) -> BTreeSet<String> {
+    let servers = pool.servers.iter();
+    servers.map(|server| server.address.to_string()).collect()
+}
+
+/// Makes lagging servers the last resort, if `fallback` checks the same servers, and its path shows
+/// that it accepts more lag. Returns false otherwise: its check could reject the preferred servers.
+fn add_last_resort(pool: &mut Pool, fallback: &Pool) -> bool {
+    let [strict, lenient] = [&*pool, fallback].map(|it| match &it.check.request {
+        CheckRequest::Health(health) | CheckRequest::Role { health, .. } => health.clone(),
+    });
+    let (
+        CheckKind::Http {
+            path: Some(path), ..
+        },
+        CheckKind::Http {
+            path: Some(other), ..
+        },
+    ) = (&strict, &lenient)
+    else {
+        return false;
+    };
+    let settings = |it: &Pool| {
+        (
+            addresses(it),
+            it.check.port,
+            it.check.tls.clone(),
+            it.send_proxy,
+        )
+    };
+    let is_possible = path.contains("lag")
+        && (other.contains("lag")
+            || other.contains("health")
+            || path.starts_with(&format!("{other}?")))
+        && leader_checks::can_show_role(&strict)
+        && settings(pool) == settings(fallback);
+    if is_possible {
+        (pool.check.preferred, pool.check.request) = (Some(strict), CheckRequest::Health(lenient));
+    }
+    is_possible
+}
+
 /// Adds the servers or the leader's check of `fallback`. Returns false if this is not possible.
 fn merge_fallback(pool: &mut Pool, fallback: &Pool) -> bool {
     if pool.send_proxy != fallback.send_proxy {
         return false;
     }
-    let addresses = |pool: &Pool| -> BTreeSet<String> {
-        let servers = pool.servers.iter();
-        servers.map(|server| server.address.to_string()).collect()
-    };
+
     let (own_addresses, fallback_addresses) = (addresses(pool), addresses(fallback));
     if let CheckRequest::Role {
         kind,
@@ -197,13 +241,14 @@ fn merge_fallback(pool: &mut Pool, fallback: &Pool) -> bool {
         return fallback.route() != Route::Replicas && own_addresses == fallback_addresses;
     }
     let mut backups = fallback.servers.clone();
+    // A server of both sections fails both checks at the same time.
+    backups.retain(|server| !own_addresses.contains(&server.address.to_string()));
     backups.sort_by_key(|server| server.backup);
     let backups = backups.into_iter().map(|server| model::Server {
         backup: true,
         ..server
     });
-    let is_possible = pool.check.without_timing() == fallback.check.without_timing()
-        && own_addresses.is_disjoint(&fallback_addresses);
+    let is_possible = pool.check.without_timing() == fallback.check.without_timing();
     if is_possible {
         let mut names = Names::default();
         pool.servers.extend(backups);

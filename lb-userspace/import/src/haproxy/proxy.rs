@@ -7,8 +7,9 @@ use std::time::Duration;
 use super::check::CheckLines;
 use super::probes::answers_probes;
 use super::sections::{Kind, Section};
-use super::server::{BaseDirectories, Server, ServerOptions};
+use super::server::{BaseDirectories, Port, Server, ServerOptions};
 use super::time::parse_time;
+use crate::RunningBackend;
 use crate::address::AddressSpec;
 use crate::limits::Size;
 use crate::line::Line;
@@ -121,6 +122,28 @@ impl Proxy {
         }
         proxy.size_per_port = proxy.measure_size_per_port();
         proxy
+    }
+
+    /// Returns what `lb try` needs to read the statistics of this section.
+    pub(super) fn to_running(&self, servers_min: u32) -> RunningBackend {
+        let has_limit = self
+            .servers
+            .iter()
+            .any(|it| it.options.max_connections > Some(0));
+        RunningBackend {
+            name: self.name.clone(),
+            servers_min,
+            uses_all_backups: self.all_backups,
+            uses_first_server: !has_limit
+                && self
+                    .balance
+                    .iter()
+                    .any(|it| it.lowercase_word(1) == "first"),
+            has_fixed_ports: self
+                .servers
+                .iter()
+                .all(|it| matches!(it.port, Port::Fixed(_))),
+        }
     }
 
     fn measure_size_per_port(&self) -> Size {

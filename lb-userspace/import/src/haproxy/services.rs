@@ -25,6 +25,8 @@ use crate::{ImportError, ImportOptions};
 
 const IGNORED_RULE: &str = "the rule is ignored, so its clients go to the servers of a later rule or \
     of `default_backend`. `lb` selects the pool only by port, or by whether one section has a server";
+const NO_SERVER_COUNT: &str = "`lb` does not count servers: the preferred section gets all clients \
+    as long as one of its servers is available";
 const ALL_TO_LEADER: &str = "`lb` cannot split a port between the leader and the other nodes, so the \
     leader gets all its connections. For reads, add a service at a second port with the same pool \
     and `route = \"replicas-first\"`";
@@ -73,6 +75,15 @@ impl Backend {
             fallback: None,
         }
     }
+}
+
+/// The result of the `use_backend` rules for a port.
+#[derive(Clone, Copy)]
+struct Selection {
+    sections: Backend,
+    /// With fewer available servers in the preferred section, HAProxy uses the fallback.
+    servers_min: u32,
+    has_ignored_rule: bool,
 }
 
 /// An address and the ports that clients connect to.
@@ -188,9 +199,10 @@ impl Builder<'_> {
         frontend: &Proxy,
         port: u16,
         has_single_port: bool,
-    ) -> Option<Backend> {
+    ) -> Option<Selection> {
         // The section that an `nbsrv` rule prefers while it has an available server.
-        let mut preferred: Option<(&Line, String)> = None;
+        let mut preferred: Option<(&Line, String, u32)> = None;
+        let default_name = frontend.default_backend.as_ref().unwrap_or(&frontend.name);
         let mut selected: Option<(usize, &str)> = None;
         // The rules that select a section by something that `lb` cannot see.
         let mut splits = Vec::new();
@@ -201,15 +213,15 @@ impl Builder<'_> {
                 Some(AclTest::Always) => selected = Some(target),
                 Some(AclTest::Ports(ports)) if ports.contains(&port) => selected = Some(target),
                 Some(AclTest::Ports(_)) => {}
-                Some(AclTest::HasServer(name, false))
+                Some(AclTest::HasServers(name, count, false))
                     if name == line.word(1) && preferred.is_none() =>
                 {
-                    preferred = Some((line, name));
+                    preferred = Some((line, name, count));
                 }
-                Some(AclTest::HasServer(name, true))
-                    if frontend.default_backend.as_ref() == Some(&name) && preferred.is_none() =>
+                Some(AclTest::HasServers(name, count, true))
+                    if name == *default_name && preferred.is_none() =>
                 {
-                    preferred = Some((line, name));
+                    preferred = Some((line, name, count));
                     selected = Some(target);
                 }
                 _ if self.statistics_backends.contains(line.word(1)) => {
@@ -218,7 +230,20 @@ impl Builder<'_> {
                 _ => splits.push(line),
             }
         }
-        let default = frontend.default_backend.as_deref();
+        if let Some((line, _, 2..)) = preferred {
+            line.warn(NO_SERVER_COUNT, &mut self.source.notes);
+        }
+        let servers_min = preferred.as_ref().map_or(1, |(.., count)| *count);
+        let has_ignored_rule = !splits.is_empty();
+        let select = |sections| Selection {
+            sections,
+            servers_min,
+            has_ignored_rule,
+        };
+        // The own servers of a `listen` section are its default.
+        let has_own_fallback = preferred.is_some() && !frontend.servers.is_empty();
+        let default = (frontend.default_backend.is_some() || has_own_fallback)
+            .then_some(default_name.as_str());
         let selected = selected.or(default.map(|name| (frontend.line, name)));
         let names = splits
             .iter()
@@ -232,7 +257,7 @@ impl Builder<'_> {
             for line in splits {
                 line.warn_minor(ALL_TO_LEADER, &mut self.source.notes);
             }
-            return Some(Backend::new(leader));
+            return Some(select(Backend::new(leader)));
         }
         for line in splits {
             line.warn(IGNORED_RULE, &mut self.source.notes);
@@ -248,15 +273,15 @@ impl Builder<'_> {
                     .notes
                     .warn(frontend.line, format!("section {}", frontend.name), reason);
             }
-            return found.map(Backend::new);
+            return found.map(Backend::new).map(select);
         };
         let selected_index = self.find_section(line, name);
-        match preferred.and_then(|(line, name)| self.find_section(line.number, &name)) {
-            None => selected_index.map(Backend::new),
-            Some(index) => Some(Backend {
+        match preferred.and_then(|(line, name, _)| self.find_section(line.number, &name)) {
+            None => selected_index.map(Backend::new).map(select),
+            Some(index) => Some(select(Backend {
                 index,
                 fallback: selected_index,
-            }),
+            })),
         }
     }
 
@@ -349,9 +374,10 @@ impl Builder<'_> {
         self.source
             .budget
             .charge(Size::LINE + frontend.size_per_port, number)?;
-        let Some(sections) = self.find_backend(frontend, port, has_single_port) else {
+        let Some(selection) = self.find_backend(frontend, port, has_single_port) else {
             return Ok(());
         };
+        let sections = selection.sections;
         for index in sections.fallback.into_iter().chain([sections.index]) {
             let section = &self.proxies[index];
             if section.line != frontend.line {
@@ -396,9 +422,25 @@ impl Builder<'_> {
             // With a single port, the servers' addresses already contain it.
             let is_in_address = has_single_port && pool.servers[0].address.port == port;
             service.server_port = (uses_listen_port && !is_in_address).then_some("same");
+            self.add_running_backends(listen, selection);
             self.complete_service(service, (frontend, listener), sections, &pool);
         }
         Ok(())
+    }
+
+    /// Stores the backends of a listener, unless the statistics cannot show where its clients go.
+    fn add_running_backends(&mut self, listen: SocketAddr, selection: Selection) {
+        let preferred = &self.proxies[selection.sections.index];
+        if !selection.has_ignored_rule && preferred.server_rules.is_empty() {
+            let mut backends = vec![preferred.to_running(selection.servers_min)];
+            backends.extend(
+                selection
+                    .sections
+                    .fallback
+                    .map(|it| self.proxies[it].to_running(1)),
+            );
+            self.source.running.backends.insert(listen, backends);
+        }
     }
 
     /// Adds `service`, with the limits, rules and resets of its sections.
@@ -417,19 +459,7 @@ impl Builder<'_> {
         let limits = [listener.max_connections, frontend.max_connections].into_iter();
         let max_connections = limits.filter_map(|limit| self.own_limit(limit)).min();
         let has_limit = max_connections.or(self.source.max_connections).is_some();
-        let names = [sections.index].into_iter().chain(sections.fallback);
-        let names = names
-            .map(|index| self.proxies[index].name.clone())
-            .collect();
-        // The statistics do not show where such rules send the clients.
-        let mut rules = frontend.use_backend_lines.iter();
-        let has_ignored_rule = rules.any(|line| {
-            access::parse_condition(frontend, line.words_from(2)).is_none()
-                && !self.statistics_backends.contains(line.word(1))
-        });
-        if !has_ignored_rule && backend.server_rules.is_empty() {
-            self.source.running.backends.insert(service.listen, names);
-        }
+
         let notes = &mut self.source.notes;
         if let Some(mode) = frontend.http_mode.as_ref().or(backend.http_mode.as_ref()) {
             let reason = "`lb` forwards connections, not requests: all requests of a connection go \

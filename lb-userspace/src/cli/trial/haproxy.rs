@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hyper::{Request, StatusCode, header};
-use lb_api::{ServerStatus, Status};
-use lb_import::{RunningHaproxy, StatisticsSource};
+use lb_api::Status;
+use lb_import::{RunningBackend, RunningHaproxy, StatisticsSource};
 use lb_shell::agent::trial::Trial;
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -33,6 +33,8 @@ struct Row {
     backend: String,
     #[serde(rename = "svname")]
     server: String,
+    #[serde(default, rename = "sid")]
+    id: u32,
     status: String,
     weight: Option<u32>,
     #[serde(rename = "bck")]
@@ -54,17 +56,26 @@ impl Row {
     }
 
     /// Returns `lb`'s name for the server, which differs for a `server-template` or a discovered member.
-    fn name_among(&self, servers: &[ServerStatus]) -> String {
-        let by_name = servers.iter().find(|it| it.name.as_str() == self.server);
-        let address: Option<SocketAddr> = self.address.parse().ok();
-        let found = by_name.or_else(|| servers.iter().find(|it| Some(it.address) == address));
-        found.map_or_else(|| self.server.clone(), |it| it.name.to_string())
+    /// A server at an address that `lb` does not have gets a name that is different from all `servers`.
+    fn name_among(&self, servers: &[(&str, SocketAddr)], backend: &RunningBackend) -> String {
+        let Ok(address) = self.address.parse::<SocketAddr>() else {
+            return self.server.clone();
+        };
+        let found = servers.iter().filter(|(_, it)| {
+            it.ip() == address.ip() && (it.port() == address.port() || !backend.has_fixed_ports)
+        });
+        match found.max_by_key(|(name, _)| *name == self.server) {
+            Some((name, _)) => (*name).to_owned(),
+            None => format!("{}@{address}", self.server),
+        }
     }
 }
 
 pub(super) struct Haproxy<'a> {
     source: StatisticsSource,
-    backends: BTreeMap<SocketAddr, Vec<String>>,
+    backends: BTreeMap<SocketAddr, Vec<RunningBackend>>,
+    /// False if servers can only be compared by their names.
+    pub(super) shows_addresses: bool,
     trial: &'a Trial,
     runtime: &'a Runtime,
     last: Option<(Instant, Choices)>,
@@ -85,8 +96,9 @@ impl<'a> Haproxy<'a> {
         let mut problems = Vec::new();
         for source in file.sources {
             match runtime.block_on(read(&source)) {
-                Ok(_) => {
+                Ok(rows) => {
                     return Ok(Self {
+                        shows_addresses: rows.iter().any(|row| !row.address.is_empty()),
                         source,
                         backends: file.backends,
                         trial,
@@ -115,7 +127,7 @@ impl<'a> Haproxy<'a> {
             .iter();
         backends.find_map(|backend| {
             self.states
-                .get(&(backend.clone(), server.to_owned()))
+                .get(&(backend.name.clone(), server.to_owned()))
                 .cloned()
         })
     }
@@ -138,10 +150,14 @@ impl<'a> Haproxy<'a> {
         self.last = None;
         let mut usable: BTreeMap<String, Vec<Row>> = BTreeMap::new();
         for row in self.runtime.block_on(read(&self.source)).ok()? {
-            let state = match row.weight {
-                Some(0) => format!("{} with weight 0", row.status),
-                _ if row.is_usable() => format!("{}, but uses another server", row.status),
-                _ => row.status.clone(),
+            let status = match &*row.address {
+                "" => row.status.clone(),
+                address => format!("{} at {address}", row.status),
+            };
+            let state = match (row.weight, row.backup) {
+                (Some(0), _) => format!("{status} with weight 0"),
+                (_, Some(1)) => format!("{status}, and as a backup"),
+                _ => status,
             };
             self.states
                 .insert((row.backend.clone(), row.server.clone()), state);
@@ -151,20 +167,16 @@ impl<'a> Haproxy<'a> {
                 .extend(row.is_usable().then_some(row));
         }
         let choices = status.services.iter().filter_map(|service| {
-            let names = self
+            let backends = self
                 .backends
                 .get(&self.trial.configured_listener(&service.name)?)?;
-            // If the process runs with another file, it may lack a backend.
-            let backends: Option<Vec<_>> = names.iter().map(|name| usable.get(name)).collect();
-            let rows = backends?
-                .into_iter()
-                .find(|rows| !rows.is_empty())
-                .map_or(&[][..], Vec::as_slice);
-            let rows = select(rows, self.trial.is_sticky(&service.name)).into_iter();
-            let servers = &status.pool(&service.pool)?.servers;
+            let (backend, rows) = select_backend(backends, &usable)?;
+            let rows = select(rows, backend, self.trial.is_sticky(&service.name)).into_iter();
+            let servers = status.pool(&service.pool)?.servers.iter();
+            let servers = Vec::from_iter(servers.map(|it| (it.name.as_str(), it.address)));
             Some((
                 service.name.clone(),
-                rows.map(|row| row.name_among(servers)).collect(),
+                rows.map(|row| row.name_among(&servers, backend)).collect(),
             ))
         });
         let choices: Choices = choices.collect();
@@ -173,17 +185,43 @@ impl<'a> Haproxy<'a> {
     }
 }
 
+/// Returns the backend that gets the clients, and its `usable` servers. Returns `None` if a backend
+/// is missing, because the process runs with another file.
+fn select_backend<'a>(
+    backends: &'a [RunningBackend],
+    usable: &'a BTreeMap<String, Vec<Row>>,
+) -> Option<(&'a RunningBackend, &'a [Row])> {
+    let (backend, fallbacks) = backends.split_first()?;
+    let rows = usable.get(&backend.name)?;
+    match fallbacks.is_empty() || candidates(rows, backend).len() >= backend.servers_min as usize {
+        true => Some((backend, rows)),
+        false => select_backend(fallbacks, usable),
+    }
+}
+
+/// Returns the servers that `nbsrv` counts: the regular servers, or else the backups in use.
+fn candidates<'a>(usable: &'a [Row], backend: &RunningBackend) -> Vec<&'a Row> {
+    let (mut backups, regular): (Vec<_>, Vec<_>) =
+        usable.iter().partition(|row| row.backup == Some(1));
+    if !backend.uses_all_backups {
+        backups.truncate(1);
+    }
+    if regular.is_empty() { backups } else { regular }
+}
+
 /// Returns those of the `usable` servers that get new connections. A stick table is not in the
 /// statistics, but its server has had the last session.
-fn select(usable: &[Row], is_sticky: bool) -> Vec<&Row> {
+fn select<'a>(usable: &'a [Row], backend: &RunningBackend, is_sticky: bool) -> Vec<&'a Row> {
     let age = |row: &Row| row.unused_for.filter(|&seconds| is_sticky && seconds >= 0);
     let latest = usable.iter().filter_map(age).min();
-    let has_active = usable.iter().any(|row| row.backup != Some(1));
-    let is_used = |row: &&Row| match latest {
-        Some(_) => age(row) == latest,
-        None => !has_active || row.backup != Some(1),
-    };
-    usable.iter().filter(is_used).collect()
+    let candidates = candidates(usable, backend);
+    match latest {
+        Some(_) => usable.iter().filter(|row| age(row) == latest).collect(),
+        None if backend.uses_first_server => {
+            Vec::from_iter(candidates.into_iter().min_by_key(|row| row.id))
+        }
+        None => candidates,
+    }
 }
 
 async fn read(source: &StatisticsSource) -> Result<Vec<Row>, Failure> {
@@ -234,6 +272,63 @@ async fn show_stat(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> Result<Ve
 mod tests {
     use super::*;
 
+    /// Parses lines with the name, `bck` and the address of a server.
+    fn rows(lines: &[&str]) -> Vec<Row> {
+        let text = format!(
+            "# pxname,status,weight,svname,bck,addr\ndb,UP,1,{}",
+            lines.join("\ndb,UP,1,")
+        );
+        csv::Reader::from_reader(text.as_bytes())
+            .deserialize()
+            .map(Result::unwrap)
+            .collect()
+    }
+
+    #[test]
+    fn the_address_identifies_a_server() {
+        let servers = [("a", "10.0.0.1:1"), ("b", "10.0.0.2:1")]
+            .map(|(name, it)| (name, it.parse().unwrap()));
+        for (line, has_fixed_ports, expected) in [
+            ("a,0,10.0.0.1:1", true, "a"),
+            ("a,0,10.0.0.2:1", true, "b"),
+            ("a,0,10.0.0.3:1", true, "a@10.0.0.3:1"),
+            ("a,0,10.0.0.1:2", true, "a@10.0.0.1:2"),
+            ("a,0,10.0.0.1:0", false, "a"),
+            ("a,0,", true, "a"),
+        ] {
+            let backend = RunningBackend {
+                has_fixed_ports,
+                ..RunningBackend::default()
+            };
+            assert_eq!(rows(&[line])[0].name_among(&servers, &backend), expected);
+        }
+    }
+
+    #[test]
+    fn only_the_first_backup_counts_without_allbackups() {
+        let usable = ["main", "spare"]
+            .map(|name| (name.to_owned(), rows(&["a,1,", "b,1,"])))
+            .into();
+        for (uses_all_backups, uses_first_server, expected) in [
+            (false, false, ("spare", 1)),
+            (true, false, ("main", 2)),
+            (true, true, ("main", 1)),
+        ] {
+            let backends = ["main", "spare"].map(|name| RunningBackend {
+                name: name.to_owned(),
+                servers_min: 2,
+                uses_all_backups,
+                uses_first_server,
+                has_fixed_ports: true,
+            });
+            let (backend, rows) = select_backend(&backends, &usable).unwrap();
+            assert_eq!(
+                (&*backend.name, select(rows, backend, false).len()),
+                expected
+            );
+        }
+    }
+
     #[test]
     fn a_sticky_backend_uses_the_server_with_the_last_session() {
         let text = "# pxname,svname,status,weight,bck,lastsess\ndb,n1,UP,1,0,40\ndb,n2,UP,1,1,2\ndb,n3,UP,1,1,-1\n";
@@ -241,8 +336,13 @@ mod tests {
             .deserialize()
             .collect();
         let rows = rows.unwrap();
-        let names =
-            |is_sticky| Vec::from_iter(select(&rows, is_sticky).iter().map(|row| &*row.server));
+        let names = |is_sticky| {
+            Vec::from_iter(
+                select(&rows, &RunningBackend::default(), is_sticky)
+                    .iter()
+                    .map(|row| &*row.server),
+            )
+        };
         assert_eq!([names(false), names(true)], [["n1"], ["n2"]]);
     }
 }

@@ -259,6 +259,7 @@ impl Observer<'_> {
         let mut report = Report {
             compared_with: name,
             why_not_haproxy: problem,
+            compares_names_only: matches!(&other, Other::Haproxy(it) if !it.shows_addresses),
             socket: self.socket.to_owned(),
             not_imported: subject.differences,
             remarks: subject.remarks,

@@ -17,6 +17,8 @@ use crate::cli::table::{Table, duration, wrap_for_terminal};
 pub(super) struct Report {
     pub(super) compared_with: &'static str,
     pub(super) why_not_haproxy: Option<String>,
+    /// True if HAProxy's statistics have no addresses.
+    pub(super) compares_names_only: bool,
     /// The admin socket of the trial's agent.
     pub(super) socket: PathBuf,
     pub(super) duration_ms: u64,
@@ -132,6 +134,12 @@ impl Report {
             )?;
         }
         writeln!(out, "\n")?;
+        if self.compares_names_only {
+            let text = "Only the names of the servers were compared. For their addresses, HAProxy \
+                        needs `stats socket` or `stats show-legends`.";
+            line(text, out)?;
+            writeln!(out)?;
+        }
         self.print_services(out)?;
         let changes = self.leader_changes.iter().map(|change| {
             let LeaderChange {
