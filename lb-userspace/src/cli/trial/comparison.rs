@@ -10,6 +10,9 @@ use serde::Serialize;
 /// The lists keep this many of the latest entries, because a trial may run for weeks.
 const ENTRIES_MAX: usize = 1000;
 
+/// Two balancers never check at the same moment, so a shorter difference is no disagreement.
+const DISAGREEMENT_MIN_MS: u64 = 1000;
+
 /// Names of servers.
 pub(super) type Servers = BTreeSet<String>;
 
@@ -173,6 +176,14 @@ impl Comparison {
         changed
     }
 
+    /// Returns the disagreements that have lasted, and the number of the shorter differences.
+    pub(super) fn lasting_disagreements(&self) -> (Vec<Disagreement>, usize) {
+        let all = self.disagreements.iter().cloned();
+        let (lasting, brief): (Vec<_>, Vec<_>) =
+            all.partition(|it| it.duration_ms >= DISAGREEMENT_MIN_MS);
+        (lasting, brief.len())
+    }
+
     /// Counts the time since the latest samples for them.
     fn count(&mut self, elapsed_ms: u64) {
         let has = |result| self.latest.values().any(|sample| sample.agrees() == result);
@@ -284,6 +295,17 @@ mod tests {
             .iter()
             .map(|it| (&*it.to, it.lb_at_ms, it.other_at_ms))
             .collect()
+    }
+
+    #[test]
+    fn a_brief_difference_is_only_counted() {
+        let mut comparison = compare(&[("a", "b"), ("a", "a"), ("", "a")]);
+        comparison.count(145);
+        let (lasting, brief) = comparison.lasting_disagreements();
+        assert_eq!(
+            (lasting.len(), brief, comparison.times.disagreed_ms),
+            (1, 1, 1145)
+        );
     }
 
     #[test]

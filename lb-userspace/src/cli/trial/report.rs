@@ -27,6 +27,8 @@ pub(super) struct Report {
     pub(super) services: Vec<ServiceNow>,
     pub(super) leader_changes: Vec<LeaderChange>,
     pub(super) disagreements: Vec<Disagreement>,
+    /// The number of differences that are too short for `disagreements`.
+    pub(super) brief_differences: usize,
     pub(super) not_imported: Vec<String>,
     pub(super) remarks: Vec<String>,
 }
@@ -52,7 +54,7 @@ impl Report {
     ) {
         (self.duration_ms, self.times) = (now.as_millis() as u64, comparison.times);
         self.leader_changes = comparison.leader_changes.clone().into();
-        self.disagreements = comparison.disagreements.clone().into();
+        (self.disagreements, self.brief_differences) = comparison.lasting_disagreements();
         let services = status.services.iter().map(|service| {
             let sample = comparison
                 .latest
@@ -172,6 +174,9 @@ impl Report {
                 .chain(it.reasons.iter().map(|reason| format!("- {reason}")))
         });
         section("Disagreements", disagreements.collect(), out)?;
+        if let count @ 1.. = self.brief_differences {
+            writeln!(out, "Differences of less than 1 s, not listed: {count}")?;
+        }
         for (title, lines) in [
             ("Not carried over by the import", &self.not_imported),
             ("About the import", &self.remarks),
