@@ -51,6 +51,18 @@ pub(super) fn describe(
     })
 }
 
+/// Returns a sentence about the limits of `--improve`, if the pool's system is unknown.
+pub(super) fn describe_unknown_system(pool: &Pool) -> Option<String> {
+    let effect = match pool.route() {
+        Route::Leader => "only resets the connections to a former leader",
+        _ => "changes nothing",
+    };
+    pool.check
+        .system()
+        .is_none()
+        .then(|| format!("Its system is unknown, so `--improve` {effect}."))
+}
+
 /// Returns true if the cluster's member list may add servers. It has the database's own ports, not
 /// those of a connection pooler, and names that the scripts for HAProxy's socket do not know.
 pub(super) fn can_discover(pool: &Pool, source: &SourceConfig) -> bool {
@@ -66,7 +78,15 @@ pub(super) fn can_discover(pool: &Pool, source: &SourceConfig) -> bool {
 }
 
 /// Removes the settings that would override the timing, the queue and the resets of a known system.
+/// With any system, clients leave a former leader.
 pub(super) fn improve(source: &mut SourceConfig) {
+    for service in source
+        .services
+        .iter_mut()
+        .filter(|it| it.route == Route::Leader)
+    {
+        service.on_change = None;
+    }
     for pool in source
         .pools
         .iter_mut()
@@ -91,6 +111,15 @@ pub(super) fn improve(source: &mut SourceConfig) {
         .filter(|it| pools.contains(&it.pool))
     {
         (service.queue_timeout, service.queue_when) = (None, None);
-        (service.on_change, service.on_down) = (None, None);
+        service.on_change = None;
+        // `on_down` also applies to maintenance, and scripts rely on `disable server` keeping sessions.
+        service
+            .on_down
+            .take_if(|action| !source.socket.admin || *action != ConnectionAction::Keep);
+        if service.on_down.is_some() {
+            let reason = "as in HAProxy, sessions stay open after `disable server`, and on a server \
+                          that is DOWN. Remove this key if no script needs that";
+            source.notes.info(service.line, "on_down", reason);
+        }
     }
 }

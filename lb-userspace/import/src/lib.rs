@@ -15,6 +15,7 @@ mod gains;
 mod haproxy;
 mod keepalived;
 mod keepalived_parameters;
+mod leader_checks;
 mod limits;
 mod line;
 mod mapping;
@@ -53,6 +54,8 @@ pub struct ImportOptions {
     pub addresses: Vec<IpAddr>,
     /// Whether pools of a known system get its queue, timing, resets and discovery, as with `lb init`.
     pub improve: bool,
+    /// The pools whose check only the leader passes.
+    pub leader_checks: Vec<String>,
     /// Whether `lb` adds the addresses of the listeners, as `lb run` does with a `haproxy.cfg`.
     pub adds_addresses: bool,
     /// The environment variables, which a `haproxy.cfg` can use.
@@ -77,9 +80,24 @@ pub struct ImportResult {
 pub struct RunningHaproxy {
     /// Where they can be read, the sockets first.
     pub sources: Vec<StatisticsSource>,
-    /// The backends of each listener. The first one with a usable server gets the clients.
+    /// The backends of each listener. The first one with enough usable servers gets the clients.
     /// A listener is missing if rules decide that `lb` cannot follow.
-    pub backends: BTreeMap<SocketAddr, Vec<String>>,
+    pub backends: BTreeMap<SocketAddr, Vec<RunningBackend>>,
+}
+
+/// How HAProxy selects among the usable servers of a backend, which its statistics do not show.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RunningBackend {
+    /// The name of its section.
+    pub name: String,
+    /// With fewer usable servers, the next backend gets the clients.
+    pub servers_min: u32,
+    /// False if only the first usable backup gets clients.
+    pub uses_all_backups: bool,
+    /// True if the usable server with the lowest ID gets all clients.
+    pub uses_first_server: bool,
+    /// False if the port of a server depends on the port that the client connected to.
+    pub has_fixed_ports: bool,
 }
 
 /// A difference that clients or servers can notice.
@@ -229,6 +247,7 @@ fn convert(
         Program::Nginx => nginx::read(files, options)?,
         Program::Keepalived => keepalived::read(files)?,
     };
+    leader_checks::declare(&options.leader_checks, &mut source);
     ranges::limit_values(&mut source);
     proxy_mode::remove_chains(&mut source);
     address::remove_unusable_listeners(&mut source);

@@ -91,6 +91,8 @@ pub(super) struct Pool {
     /// Whether the pool includes the servers of a second section, for the case that the first
     /// section has no available server.
     pub(super) has_fallback: bool,
+    /// The name under which Redis Sentinels monitor the primary.
+    pub(super) sentinel: Option<String>,
 }
 
 /// A server. If a field is `None`, the default of `lb` applies.
@@ -104,6 +106,9 @@ pub(super) struct Server {
     pub(super) max_connections: Option<u32>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) backup: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) disabled: bool,
+    pub(super) track: Option<String>,
     #[serde(flatten)]
     pub(super) check: ServerCheck,
 }
@@ -165,6 +170,9 @@ impl Serialize for ServerAddress {
 pub(super) struct Check {
     #[serde(skip)]
     pub(super) request: CheckRequest,
+    /// A stricter HTTP check. Servers that only pass `request` are the last resort.
+    #[serde(skip)]
+    pub(super) preferred: Option<CheckKind>,
     #[serde(skip)]
     pub(super) login: Option<Login>,
     /// `None`: no TLS.
@@ -295,6 +303,14 @@ pub(super) enum RoleQuery {
         request: Box<CheckKind>,
         leader: Option<Condition>,
         replica: Option<Condition>,
+    },
+    /// A health check that only the leader passes.
+    Leader {
+        request: Box<CheckKind>,
+        /// The answer of a replica, if it is known.
+        replica: Option<Pattern>,
+        /// Whether a server is known to lead only after an election.
+        is_elected: bool,
     },
     /// `hello` in MongoDB's protocol.
     Mongo,
@@ -431,6 +447,24 @@ impl Service {
         }
     }
 
+    /// Selects the proxy for a `line` that turns on TCP keepalives, which the kernel path cannot send.
+    /// Call this after `idle_timeout` is set.
+    pub(super) fn send_keepalives(&mut self, line: &Line, notes: &mut Notes) {
+        if self
+            .idle_timeout
+            .is_some_and(|it| it <= Duration::from_secs(60))
+        {
+            return line.info(
+                "not imported: idle connections end before a keepalive is due",
+                notes,
+            );
+        }
+        self.mode = Some(Mode::Proxy);
+        let reason = "mode = \"proxy\", which sends keepalives after 60 s of silence. If the clients \
+                      or the servers send their own, remove `mode` to use the faster kernel path";
+        line.info(reason, notes);
+    }
+
     /// Makes all clients begin with a header of the PROXY protocol, as `line` does. Call this after
     /// the access rules are set.
     pub(super) fn expect_proxy_headers(&mut self, line: &Line, notes: &mut Notes) {
@@ -509,6 +543,11 @@ impl Notes {
         reason: impl Into<String>,
     ) {
         self.add(line, directive.into(), reason.into(), Severity::Minor);
+    }
+
+    /// Removes the notes about these lines.
+    pub(super) fn remove_lines(&mut self, lines: &BTreeSet<usize>) {
+        self.0.retain(|note| !lines.contains(&note.line));
     }
 
     /// Adds the notes of `other`, in place of the minor warnings about the same lines.

@@ -7,8 +7,9 @@ use std::time::Duration;
 use super::check::CheckLines;
 use super::probes::answers_probes;
 use super::sections::{Kind, Section};
-use super::server::{BaseDirectories, Server, ServerOptions};
+use super::server::{BaseDirectories, Port, Server, ServerOptions};
 use super::time::parse_time;
+use crate::RunningBackend;
 use crate::address::AddressSpec;
 use crate::limits::Size;
 use crate::line::Line;
@@ -31,8 +32,8 @@ pub(super) struct Proxy {
     pub(super) default_backend: Option<String>,
     /// `use_backend` lines.
     pub(super) use_backend_lines: Vec<Line>,
-    /// True if `use-server` selects servers.
-    pub(super) has_server_rules: bool,
+    /// `use-server` lines.
+    pub(super) server_rules: Vec<Line>,
     pub(super) acls: BTreeMap<String, Vec<Line>>,
     /// `tcp-request` and `http-request` lines with access rules.
     pub(super) connection_rules: Vec<Line>,
@@ -41,6 +42,8 @@ pub(super) struct Proxy {
     /// The option that enables a log line for each connection.
     pub(super) log_option: Option<Line>,
     pub(super) check: CheckLines,
+    /// True if the operator says that only the leader passes the check.
+    pub(super) has_leader_check: bool,
     pub(super) check_timeout: Option<Duration>,
     pub(super) connect_timeout: Option<Duration>,
     client_timeout: Option<Duration>,
@@ -51,6 +54,10 @@ pub(super) struct Proxy {
     pub(super) retries: Option<u8>,
     /// The line `option redispatch`.
     pub(super) redispatch: Option<Line>,
+    /// The line that turns on TCP keepalives to the clients.
+    pub(super) client_keepalives: Option<Line>,
+    /// The line that turns on TCP keepalives to the servers.
+    pub(super) server_keepalives: Option<Line>,
     pub(super) balance: Option<Line>,
     pub(super) all_backups: bool,
     pub(super) stick: Option<Stickiness>,
@@ -117,6 +124,28 @@ impl Proxy {
         proxy
     }
 
+    /// Returns what `lb try` needs to read the statistics of this section.
+    pub(super) fn to_running(&self, servers_min: u32) -> RunningBackend {
+        let has_limit = self
+            .servers
+            .iter()
+            .any(|it| it.options.max_connections > Some(0));
+        RunningBackend {
+            name: self.name.clone(),
+            servers_min,
+            uses_all_backups: self.all_backups,
+            uses_first_server: !has_limit
+                && self
+                    .balance
+                    .iter()
+                    .any(|it| it.lowercase_word(1) == "first"),
+            has_fixed_ports: self
+                .servers
+                .iter()
+                .all(|it| matches!(it.port, Port::Fixed(_))),
+        }
+    }
+
     fn measure_size_per_port(&self) -> Size {
         let acls = self.acls.iter();
         let acls = acls.map(|(name, lines)| (name.as_str(), lines.iter().map(Size::of).sum()));
@@ -133,7 +162,9 @@ impl Proxy {
             return;
         }
         let (first, second) = (line.lowercase_word(0), line.lowercase_word(1));
-        self.has_server_rules |= first == "use-server";
+        if first == "use-server" {
+            self.server_rules.push(line.clone());
+        }
         match (first.as_str(), second.as_str()) {
             ("bind", _) => self.binds.push(line.clone()),
             ("server", _) => self.servers.extend(Server::read(line, defaults, notes)),
@@ -156,6 +187,12 @@ impl Proxy {
             ("mode", _) => {}
             ("balance", _) => self.balance = Some(line.clone()),
             ("option", "allbackups") => self.all_backups = true,
+            ("option", "clitcpka") => self.client_keepalives = Some(line.clone()),
+            ("option", "srvtcpka") => self.server_keepalives = Some(line.clone()),
+            ("option", "tcpka") => {
+                self.client_keepalives = Some(line.clone());
+                self.server_keepalives = Some(line.clone());
+            }
             ("log", _) => self.logs.push(line.clone()),
             ("option", "tcplog" | "httplog" | "httpslog") => self.log_option = Some(line.clone()),
             ("disabled", _) => self.disabled = true,
@@ -178,6 +215,8 @@ impl Proxy {
             ("stick", _) => self.read_stick(line, notes),
             // `no …` reverts an earlier line, for example one of a `defaults` section.
             ("no", "option") if line.lowercase_word(2) == "allbackups" => self.all_backups = false,
+            ("no", "option") if line.word(2) == "clitcpka" => self.client_keepalives = None,
+            ("no", "option") if line.word(2) == "srvtcpka" => self.server_keepalives = None,
             ("no", "log") => self.logs.clear(),
             ("no", "option") if line.lowercase_word(2).ends_with("log") => self.log_option = None,
             ("no", "option") if line.lowercase_word(2) == "redispatch" => self.redispatch = None,

@@ -17,6 +17,8 @@ use crate::cli::table::{Table, duration, wrap_for_terminal};
 pub(super) struct Report {
     pub(super) compared_with: &'static str,
     pub(super) why_not_haproxy: Option<String>,
+    /// True if HAProxy's statistics have no addresses.
+    pub(super) compares_names_only: bool,
     /// The admin socket of the trial's agent.
     pub(super) socket: PathBuf,
     pub(super) duration_ms: u64,
@@ -25,6 +27,8 @@ pub(super) struct Report {
     pub(super) services: Vec<ServiceNow>,
     pub(super) leader_changes: Vec<LeaderChange>,
     pub(super) disagreements: Vec<Disagreement>,
+    /// The number of differences that are too short for `disagreements`.
+    pub(super) brief_differences: usize,
     pub(super) not_imported: Vec<String>,
     pub(super) remarks: Vec<String>,
 }
@@ -50,7 +54,7 @@ impl Report {
     ) {
         (self.duration_ms, self.times) = (now.as_millis() as u64, comparison.times);
         self.leader_changes = comparison.leader_changes.clone().into();
-        self.disagreements = comparison.disagreements.clone().into();
+        (self.disagreements, self.brief_differences) = comparison.lasting_disagreements();
         let services = status.services.iter().map(|service| {
             let sample = comparison
                 .latest
@@ -132,6 +136,12 @@ impl Report {
             )?;
         }
         writeln!(out, "\n")?;
+        if self.compares_names_only {
+            let text = "Only the names of the servers were compared. For their addresses, HAProxy \
+                        needs `stats socket` or `stats show-legends`.";
+            line(text, out)?;
+            writeln!(out)?;
+        }
         self.print_services(out)?;
         let changes = self.leader_changes.iter().map(|change| {
             let LeaderChange {
@@ -164,6 +174,9 @@ impl Report {
                 .chain(it.reasons.iter().map(|reason| format!("- {reason}")))
         });
         section("Disagreements", disagreements.collect(), out)?;
+        if let count @ 1.. = self.brief_differences {
+            writeln!(out, "Differences of less than 1 s, not listed: {count}")?;
+        }
         for (title, lines) in [
             ("Not carried over by the import", &self.not_imported),
             ("About the import", &self.remarks),
