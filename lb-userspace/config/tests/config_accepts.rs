@@ -162,6 +162,7 @@ fn missing_keys_get_the_documented_defaults() {
         pool.check,
         Check {
             login_path: None,
+            last_resort_path: None,
             keep_alive: false,
             kind: CheckKind::Tcp {
                 send: vec![],

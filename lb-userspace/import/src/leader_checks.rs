@@ -114,16 +114,6 @@ pub(super) fn declare(names: &[String], source: &mut SourceConfig) {
             service.on_change = service.on_down.filter(|it| *it == ConnectionAction::Keep);
             (service.algorithm, service.affinity, service.failback) = (None, None, None);
         }
-        if let CheckRequest::Role {
-            kind: RoleQuery::Leader { replica: None, .. },
-            health: CheckKind::Tcp { .. },
-            ..
-        } = pool.check.request
-        {
-            let reason = "the file does not show what the other servers answer. Let `expect` match \
-                          that answer, too, or a former leader needs `lb accept` to lead again";
-            source.notes.warn_minor(pool.line, option, reason);
-        }
     }
 }
 
@@ -132,11 +122,13 @@ pub(super) fn describe_missing_roles(pool: &Pool) -> Option<String> {
     let CheckRequest::Health(check) = &pool.check.request else {
         return None;
     };
-    (pool.servers.len() > 1 && pool.check.preferred.is_none() && can_show_role(check)).then(|| {
-        format!(
-            "No leader check was recognized, so each server that passes the check can get \
+    (pool.servers.len() > 1 && pool.check.last_resort_path.is_none() && can_show_role(check)).then(
+        || {
+            format!(
+                "No leader check was recognized, so each server that passes the check can get \
              clients. If only the leader passes it, add `--leader-check {}`.",
-            pool.name
-        )
-    })
+                pool.name
+            )
+        },
+    )
 }

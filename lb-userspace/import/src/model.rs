@@ -170,9 +170,7 @@ impl Serialize for ServerAddress {
 pub(super) struct Check {
     #[serde(skip)]
     pub(super) request: CheckRequest,
-    /// A stricter HTTP check. Servers that only pass `request` are the last resort.
-    #[serde(skip)]
-    pub(super) preferred: Option<CheckKind>,
+    pub(super) last_resort_path: Option<String>,
     #[serde(skip)]
     pub(super) login: Option<Login>,
     /// `None`: no TLS.

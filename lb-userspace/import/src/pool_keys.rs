@@ -31,19 +31,6 @@ pub(super) fn pool_keys(pool: &Pool) -> Table {
         CheckRequest::Role { kind, .. } => role_check(kind, &pool.check),
     };
     check.extend(to_table(&pool.check));
-    // Only `role` can request a second page. So the preferred servers count as replicas, the
-    // condition for the leader matches nothing, and that for the last resort matches everything.
-    if let Some(
-        preferred @ CheckKind::Http {
-            path: Some(path), ..
-        },
-    ) = &pool.check.preferred
-    {
-        let path = path.as_str();
-        check.extend(toml! { last_resort = { regex = "^" } });
-        role.extend(toml! { leader = { path = path, regex = "never^" } });
-        role.extend(page_test(preferred).map(|test| ("replica".to_owned(), test)));
-    }
     if let Some(name) = &pool.sentinel {
         role.insert("sentinel".to_owned(), name.as_str().into());
     }

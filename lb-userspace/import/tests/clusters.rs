@@ -236,7 +236,7 @@ fn lagging_servers_are_the_last_resort_if_a_fallback_accepts_them() {
         for (fresh, stale, is_kept) in [
             ("/low-lag", "/any-lag", true),
             ("/replica?lag=1MB", "/replica", true),
-            ("/low-lag", "/writer", false),
+            ("/low-lag", "/other\n http-check expect string ok", false),
         ] {
             let text =
                 format!("frontend f\n bind :1\n use_backend {rule}\n default_backend {default}\n")
@@ -244,7 +244,7 @@ fn lagging_servers_are_the_last_resort_if_a_fallback_accepts_them() {
                     + &section(&format!("backend stale\n option httpchk {stale}"));
             let (config, result) = convert(&text, false);
             assert_eq!(
-                config.pools["fresh"].check.last_resort.is_some(),
+                config.pools["fresh"].check.last_resort_path.as_deref() == Some(stale),
                 is_kept,
                 "{text}"
             );

@@ -158,6 +158,15 @@ impl Findings {
         self.is_last_resort = last_resort.is_some_and(|condition| condition.matches(answer));
     }
 
+    /// Returns the page of `last_resort_path`. A server that says that it leads must not become a replica.
+    pub fn last_resort_page(&self) -> Option<lb_config::RolePage> {
+        let path = self.settings.as_ref()?.check.last_resort_path.as_ref()?;
+        self.role
+            .as_ref()
+            .is_none_or(|it| it.role != Role::Leader)
+            .then(|| lb_config::RolePage::new(path))
+    }
+
     pub fn needs_identity(&self) -> bool {
         self.settings
             .as_ref()
@@ -534,7 +543,11 @@ impl Check {
     ) -> Result<CheckResult, RequestError> {
         let exchange =
             timeout_at(deadline, exchange(&mut stream, send, expect, answer_start)).await;
-        let failed = |why: &str| {
+        let mut failed = |why: &str| {
+            // If only the leader passes the check, each other answer means "I do not lead".
+            let mut denial = Findings::default();
+            self.find_role(&ParsedResponse::parse(answer_start), &mut denial);
+            found.role = denial.role.filter(|it| it.may_follow);
             let detail = format!("answered {}, {why}", self.server.quote(answer_start));
             Ok((Outcome::UnexpectedContent, detail))
         };

@@ -30,6 +30,22 @@ impl Client for Session<'_> {
 /// Sends the HTTP requests of a check and evaluates the responses.
 pub async fn run(
     peer: &Peer,
+    settings: (&CheckKind, Option<&RoleCheck>),
+    session: &mut impl Client,
+    found: &mut Findings,
+) -> Result<CheckResult, RequestError> {
+    let result = check_path_and_role(peer, settings, session, found).await?;
+    match found.last_resort_page().filter(|_| !result.0.passed()) {
+        Some(page) => {
+            found.is_last_resort = passes(session, &page).await?;
+            Ok(found.conclude(result))
+        }
+        None => Ok(result),
+    }
+}
+
+async fn check_path_and_role(
+    peer: &Peer,
     (kind, role_check): (&CheckKind, Option<&RoleCheck>),
     session: &mut impl Client,
     found: &mut Findings,

@@ -33,6 +33,8 @@ pub struct Check {
     pub service_port: bool,
     /// If an answer fails the check but meets this condition, its server counts as a backup server.
     pub last_resort: Option<Condition>,
+    /// A server that fails the check, but answers this path with status 200, is a last resort, too.
+    pub last_resort_path: Option<String>,
     /// If a check gets no answer in time but this HTTP path does, the server is only busy.
     pub alive_path: Option<String>,
     /// The HTTP path that exchanges the login for a token, as in etcd.
@@ -109,6 +111,7 @@ impl Check {
             last_resort: None,
             alive_path: None,
             login_path: None,
+            last_resort_path: None,
             keep_alive: false,
             send_proxy: None,
             interval: Self::INTERVAL,

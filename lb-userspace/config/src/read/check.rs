@@ -97,10 +97,11 @@ pub(super) fn read(mut fields: Fields<'_>, role_key: RoleTable) -> Check {
         CheckKind::Http { .. } => {
             check.alive_path = fields.read("alive_path", value::path);
             check.login_path = fields.read("login_path", value::path);
+            check.last_resort_path = fields.read("last_resort_path", value::path);
             fields.set("keep_alive", value::boolean, &mut check.keep_alive);
         }
         _ => fields.report_unsupported_keys(
-            &["alive_path", "login_path", "keep_alive"],
+            &["alive_path", "login_path", "keep_alive", "last_resort_path"],
             "only for an http check; remove it",
         ),
     }

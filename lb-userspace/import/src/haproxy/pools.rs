@@ -165,9 +165,7 @@ pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool, notes: &mut Notes) 
     pool.has_fallback = merge_fallback(pool, fallback);
     let effect = match (pool.has_fallback, fallback.route()) {
         (false, _) if add_last_resort(pool, fallback) => {
-            "lagging servers are the last resort. Assumed: all its servers also pass the check of \
-             this section. `role` only marks the preferred servers, so `lb` reports that the pool \
-             has no leader: exclude it from the alert LbNoLeader"
+            "the servers that only pass the check of this section are the last resort, for which its path must return the status 200"
         }
         (false, _) => "clients are refused, because the checks of this section are different",
         (true, Route::Any) if !has_all_replicas => "clients only reach the leader",
@@ -182,18 +180,18 @@ fn addresses(pool: &Pool) -> BTreeSet<String> {
     servers.map(|server| server.address.to_string()).collect()
 }
 
-/// Makes lagging servers the last resort, if `fallback` checks the same servers, and its path shows
-/// that it accepts more lag. Returns false otherwise: its check could reject the preferred servers.
+/// Makes the servers that only pass the check of `fallback` the last resort. Returns false unless it
+/// only tests another path of the same servers.
 fn add_last_resort(pool: &mut Pool, fallback: &Pool) -> bool {
     let [strict, lenient] = [&*pool, fallback].map(|it| match &it.check.request {
         CheckRequest::Health(health) | CheckRequest::Role { health, .. } => health.clone(),
     });
     let (
+        CheckKind::Http { .. },
         CheckKind::Http {
-            path: Some(path), ..
-        },
-        CheckKind::Http {
-            path: Some(other), ..
+            path,
+            expect_body: None,
+            ..
         },
     ) = (&strict, &lenient)
     else {
@@ -207,14 +205,11 @@ fn add_last_resort(pool: &mut Pool, fallback: &Pool) -> bool {
             it.send_proxy,
         )
     };
-    let is_possible = path.contains("lag")
-        && (other.contains("lag")
-            || other.contains("health")
-            || path.starts_with(&format!("{other}?")))
-        && leader_checks::can_show_role(&strict)
+    let is_possible = pool.route() != Route::Leader
+        && leader_checks::can_show_role(&lenient)
         && settings(pool) == settings(fallback);
     if is_possible {
-        (pool.check.preferred, pool.check.request) = (Some(strict), CheckRequest::Health(lenient));
+        pool.check.last_resort_path.clone_from(path);
     }
     is_possible
 }

@@ -431,6 +431,34 @@ async fn a_server_that_rejects_writes_fails() {
     }
 }
 
+#[tokio::test]
+async fn a_server_that_only_passes_the_second_path_is_the_last_resort() {
+    const PAGES: &[Page] = &[
+        ("GET /no", "503 No", "", ""),
+        ("GET /yes", "200 OK", "", ""),
+    ];
+    let address = pages(PAGES, AfterAnswer::Hang).await;
+    for (first, second, outcome) in [
+        ("yes", "no", Outcome::Answered),
+        ("no", "yes", Outcome::LastResort),
+        ("no", "no", Outcome::UnexpectedStatus),
+    ] {
+        let keys = format!(
+            "check = {{ type = 'http', path = '/{first}', last_resort_path = '/{second}', timeout = '30s' }}"
+        );
+        assert_eq!(check_of(address, &keys).run().await.outcome, outcome);
+    }
+}
+
+#[tokio::test]
+async fn another_banner_than_the_leaders_says_that_a_server_does_not_lead() {
+    let address =
+        serve(|mut stream| async move { stream.write_all(b"passive").await.unwrap() }).await;
+    let keys =
+        "check = { type = 'tcp', expect = 'active', timeout = '30s' }\nrole.leader.body = 'active'";
+    assert!(check_of(address, keys).run().await.role.unwrap().may_follow);
+}
+
 mod endurance {
     use super::*;
 
