@@ -352,7 +352,7 @@ fn a_fallback_section_keeps_its_connections_and_its_servers() {
     );
     let imported = convert(&text("/sync", "/async"));
     let service = &imported
-        .expect_warnings(&["clients are refused"])
+        .expect_warnings(&["are the last resort"])
         .config
         .services["db"];
     assert_ne!(service.route, Route::ReplicasFirst);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 use std::{env, fs};
 
@@ -20,7 +19,7 @@ use crate::forwarding::idle_ends;
 use crate::pair::hosts::{HOSTS, Hosts, Session};
 
 /// The commit of the last release.
-pub const LAST: &str = "51cf901e";
+pub const LAST: &str = "b3d5f108";
 /// The commit of release 0.1.0.
 pub const FIRST: &str = "27bc59c4";
 /// Number of copies of a real connection in the tables.
@@ -108,16 +107,9 @@ pub fn built_file(commit: &str, suffix: &str) -> Option<PathBuf> {
     if file.exists() {
         return Some(file);
     }
-    let has_commit = Command::new("git")
-        .arg("-C")
-        .arg(&root)
-        .args(["cat-file", "-e", &format!("{commit}^{{commit}}")])
-        .status()
-        .is_ok_and(|status| status.success());
-    // CI systems often use shallow clones, which do not contain the commit.
     assert!(
-        !has_commit || env::var_os("CI").is_none(),
-        "lb of commit {commit} was not built; start this test with: cargo xtask test NAME"
+        env::var_os("CI").is_none(),
+        "lb of commit {commit} was not built; in a clone with history, start this test with: cargo xtask test NAME"
     );
     eprintln!(
         "SKIPPED: there is no lb of commit {commit}; `cargo xtask test NAME` builds it in a clone with history"
@@ -153,6 +145,11 @@ mod old_upgrades {
     #[test]
     fn an_upgrade_from_b67c731d_loses_no_connection_and_refuses_none() {
         upgrade_from("b67c731d");
+    }
+
+    #[test]
+    fn an_upgrade_from_51cf901e_loses_no_connection_and_refuses_none() {
+        upgrade_from("51cf901e");
     }
 
     /// The flows of this release have no acknowledgment numbers, and its IPv6 table has no room for them.
