@@ -185,7 +185,10 @@ impl Facts<'_> {
         Rank {
             is_voted: self.voted == Some(index),
             // Replicas may follow either server of a pair.
-            is_backed: self.is_backed(index) && !self.is_newcomer(index) && !is_paired,
+            is_backed: self.is_backed(index)
+                && !self.is_newcomer(index)
+                && !is_paired
+                && !self.is_built_beside(index),
             has_writes: (voice.has_writes_since).map(|at| Reverse((at, voice.address))),
             is_regular: !voice.is_backup,
             place: is_paired.then_some(Reverse(index)),

@@ -68,6 +68,13 @@ impl Facts<'_> {
             && dissenters.count() > followers.count()
     }
 
+    /// Returns true if a server has started another cluster beside the working leader. In an upgrade
+    /// by logical replication, that cluster gets most of the hosts before it has all data.
+    pub(super) fn is_built_beside(&self, index: usize) -> bool {
+        let defeat = self.servers[index].word.and_then(|word| word.defeat());
+        defeat.is_some_and(|it| !it.is_replaced && !self.claim(index).is_related_to(&it.winner))
+    }
+
     /// Returns true if a server already made its claim while the last leader worked, and nothing
     /// shows a promotion. It is then more likely a broken replica or a test than a successor.
     pub(super) fn is_lone_rival(&self, index: usize) -> bool {

@@ -435,3 +435,19 @@ fn the_leader_is_checked_as_soon_as_a_stranger_appears() {
     }
     assert!(requested_checks(&test.handle(event)).contains(&"n1".to_owned()));
 }
+
+#[test]
+fn a_new_cluster_on_most_hosts_only_gets_the_writes_when_the_old_leader_stops() {
+    let mut test = in_cluster_a();
+    test.answer_in("b", 2, Leader(Some(1)));
+    for _ in 0..3 {
+        test.answer_in("a", 1, Leader(Some(5)));
+        test.answer_in("b", 2, Leader(Some(1)));
+        test.answer_in("b", 3, Replica(Some(1)));
+        assert_eq!(test.writer(), Some(1));
+        test.now += SETTLE_TIME;
+    }
+    test.fail(1, Refused);
+    test.answer_in("b", 2, Leader(Some(1)));
+    assert_eq!(test.writer(), Some(2));
+}
