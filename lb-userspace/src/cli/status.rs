@@ -90,7 +90,9 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
     if let Some(state) = state {
         write!(out, ", {}", Severity::Bad.paint(state))?;
     }
-    if let Some(headline) = status.headline().filter(|_| !is_starting) {
+    // If this host is the cause, the state of the servers would be taken for it.
+    let is_host_fine = problems.is_empty() && status.failed_feature().is_none();
+    if let Some(headline) = status.headline().filter(|_| is_host_fine && !is_starting) {
         write!(out, ": {}", Severity::Warning.paint(&headline))?;
     }
     writeln!(out)?;

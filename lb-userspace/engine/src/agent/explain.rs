@@ -195,7 +195,7 @@ fn role(pool: &Pool, member: &Member) -> Option<String> {
     });
     let (term, lag) = (term.unwrap_or_default(), lag.unwrap_or_default());
     let claim = match pool.fails_with_lag(member) {
-        true => "it replicates, but fails the check for replicas".to_owned(),
+        true => "it fails the check for replicas, but replicates".to_owned(),
         false => report.role.claim_text(),
     };
     Some(format!("role: {claim}{term}{rejection}{lag}"))
