@@ -275,7 +275,7 @@ impl Life {
                 search.is_some(),
                 "claims to lead",
             ),
-            ("drill in the second site", named, true, "plain balancer"),
+            ("drill in the second site", named, true, "lb accept"),
         ];
         for (step, file, is_checked, verdict) in steps {
             self.reload(&file);
