@@ -444,10 +444,7 @@ fn checks_log_in_if_the_same_servers_pass() {
     // Unlike the system's condition, `role:slave` also accepts a replica without a primary.
     merged.expect_text(&["replica = { pointer = \"/role\", equals = \"slave\" }"]);
     let kind = &merged.config.pools["db"].check.kind;
-    // Both roles pass the check itself.
-    assert!(
-        matches!(kind, CheckKind::Query { expect, .. } if !format!("{expect:?}").contains("/role"))
-    );
+    assert!(matches!(kind, CheckKind::Query { expect: None, .. }));
 }
 
 #[test]

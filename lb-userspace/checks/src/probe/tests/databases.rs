@@ -406,8 +406,7 @@ async fn a_server_that_begins_to_turn_the_checks_away_reports_no_role() {
 #[tokio::test]
 async fn a_server_that_rejects_writes_fails() {
     for (system, key, good, bad) in [
-        ("redis", "min_slaves_good_slaves", "1", "0"),
-        ("redis", "aof_last_write_status", "ok", "err"),
+        ("redis", "loading", "0", "1"),
         ("galera", "read_only", "OFF", "NO_LOCK_NO_ADMIN"),
         ("galera", "wsrep_ready", "ON", "OFF"),
     ] {
