@@ -11,6 +11,7 @@ mod selection;
 mod suite;
 mod summary;
 mod tier;
+mod time_limit;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,7 @@
 
 use std::process::Child;
 use std::time::Duration;
-use std::{fs, thread};
+use std::{fs, io};
 
 /// The unit of the times in `/proc`, on all architectures that `lb` supports.
 const TICK: Duration = Duration::from_millis(10);
@@ -15,16 +15,11 @@ pub struct CpuTime {
     pub kernel: Duration,
 }
 
-/// Waits until `child` has exited, and returns its CPU time. The caller must then call `wait`.
-pub fn wait_for_exit(child: &Child) -> Option<CpuTime> {
-    loop {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", child.id())).ok()?;
-        let (has_exited, time) = parse(&stat)?;
-        if has_exited {
-            return Some(time);
-        }
-        thread::sleep(2 * TICK);
-    }
+/// Returns the CPU time of `child`, or `None` while it runs. Must be called before `wait`.
+pub fn of_exited(child: &Child) -> io::Result<Option<CpuTime>> {
+    let stat = fs::read_to_string(format!("/proc/{}/stat", child.id()))?;
+    let (has_exited, time) = parse(&stat).ok_or(io::ErrorKind::InvalidData)?;
+    Ok(has_exited.then_some(time))
 }
 
 /// Returns true if the process is a zombie, and its CPU time.
@@ -43,8 +38,6 @@ fn parse(stat: &str) -> Option<(bool, CpuTime)> {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
-
     use super::*;
 
     #[test]
@@ -55,12 +48,5 @@ mod tests {
             kernel: Duration::from_millis(40_200),
         };
         assert_eq!(parse(stat), Some((true, time)));
-    }
-
-    #[test]
-    fn the_exit_status_is_left_for_the_caller() {
-        let mut child = Command::new("false").spawn().unwrap();
-        assert!(wait_for_exit(&child).is_some());
-        assert_eq!(child.wait().unwrap().code(), Some(1));
     }
 }

@@ -15,7 +15,7 @@ pub struct Finished {
     pub test: Option<String>,
     pub output: Output,
     pub took: Duration,
-    /// Only measured with `--verbose`.
+    /// Only shown with `--verbose`.
     pub cpu_time: Option<CpuTime>,
 }
 

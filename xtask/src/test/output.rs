@@ -97,6 +97,16 @@ impl Output {
         output
     }
 
+    /// Marks tests as failed for which the harness has reported no result.
+    pub fn fail(&mut self, names: &[&str], reason: &str) {
+        for name in names {
+            let index = self.find_or_add(name);
+            self.tests[index].outcome = Outcome::Failed;
+            add_line(&mut self.tests[index].text, reason);
+        }
+        self.counts.failed = self.counts.failed.max(names.len() as u32);
+    }
+
     /// Parses the output of a process that has run the test `name`. All lines belong to this test,
     /// including those of a harness that it has started.
     pub fn of_one_test(name: &str, text: &str, succeeded: bool) -> Self {

@@ -17,11 +17,11 @@ use std::{env, thread};
 use anyhow::{Context as _, Result};
 
 use super::binary::Binary;
-use super::cpu_time;
 use super::finished::Finished;
 use super::output::Output;
 use super::progress::Progress;
 use super::suite::Suite;
+use super::time_limit;
 use crate::build::Profile;
 use crate::workspace::Workspace;
 
@@ -125,24 +125,35 @@ impl<'a> Job<'a> {
         let started = Instant::now();
         let child = command.spawn();
         let mut child = child.with_context(|| format!("cannot start {}", binary.name))?;
-        let cpu_time = progress
-            .is_verbose(*suite)
-            .then(|| cpu_time::wait_for_exit(&child));
+        let limit = time_limit::of_test(*suite, name.as_deref().unwrap_or_default());
+        let cpu_time = time_limit::wait_or_kill(&mut child, limit)?;
         let succeeded = child.wait()?.success();
         let took = started.elapsed();
         let mut text = Vec::new();
         log.rewind()?;
         log.read_to_end(&mut text)?;
         let text = String::from_utf8_lossy(&text);
+        let mut output = match &test {
+            Some(test) => Output::of_one_test(test, &text, succeeded),
+            None => Output::of_several_tests(&text, succeeded),
+        };
+        if cpu_time.is_none() {
+            let hanging = match &test {
+                Some(test) => vec![test.as_str()],
+                None => time_limit::unfinished_tests(&text),
+            };
+            let limit = humantime::format_duration(limit);
+            output.fail(
+                &hanging,
+                &format!("the test hangs: it was killed after {limit}"),
+            );
+        }
         let result = Finished {
             binary: binary.name.clone(),
-            output: match &test {
-                Some(test) => Output::of_one_test(test, &text, succeeded),
-                None => Output::of_several_tests(&text, succeeded),
-            },
+            output,
             test,
             took,
-            cpu_time: cpu_time.flatten(),
+            cpu_time: cpu_time.filter(|_| progress.is_verbose(*suite)),
         };
         progress.finish_job(*suite, &job_name, &result);
         Ok(result)
