@@ -83,9 +83,26 @@ impl Pair {
         &self.lab.balancers()[number - 1]
     }
 
-    /// Returns the cluster's term according to the first balancer.
-    pub fn cluster_term(&self) -> Option<u64> {
-        self.balancers[0].status().unwrap().pools[0].term
+    /// Returns the number of role changes in the nodes' own logs, on which `lb` has no influence.
+    pub fn role_changes(&self) -> usize {
+        self.cluster
+            .ids()
+            .map(|id| self.cluster.logged_roles(id).len())
+            .sum()
+    }
+
+    /// Fails if there are `failures`. On a busy machine, an election can explain them: if the nodes
+    /// have changed their roles since `role_changes`, the test is reported as skipped instead.
+    #[track_caller]
+    pub fn expect_none(&self, failures: &[impl fmt::Debug], role_changes: usize, what: &str) {
+        if !failures.is_empty() {
+            assert!(
+                self.role_changes() > role_changes,
+                "{what}: {failures:?}\n{}",
+                self.logs()
+            );
+            println!("SKIPPED: an election has disturbed a step: {what}");
+        }
     }
 
     /// Waits until writes continue.

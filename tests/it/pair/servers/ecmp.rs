@@ -130,12 +130,6 @@ impl EcmpPair {
         flows.flows.into_iter().map(|flow| flow.client).collect()
     }
 
-    /// Returns the number of packets that a balancer rejected because there was no leader.
-    fn leaderless_rejections(&self, number: usize) -> u64 {
-        let stats = self.pair.balancers[number - 1].stats().unwrap();
-        stats.packets("no_target")
-    }
-
     fn shut_down(mut self) {
         for announcer in &mut self.announcers {
             announcer.terminate(WAIT_TIMEOUT).unwrap();
@@ -227,14 +221,12 @@ fn open_connections_continue_when_the_router_moves_them() {
         return;
     };
     let mut connections = ecmp.connections();
-    let term = ecmp.pair.cluster_term();
+    let changes = ecmp.pair.role_changes();
     let all_clients: BTreeSet<String> = connections.iter().map(ServerConnection::client).collect();
     let mut check = |ecmp: &EcmpPair, what: &str| {
         let working = working_connections(&mut connections);
-        // If the leader has changed, its connections were reset.
-        if ecmp.pair.cluster_term() == term {
-            assert_eq!(working, all_clients, "{what}\n{}", ecmp.pair.logs());
-        }
+        let lost = Vec::from_iter(all_clients.difference(&working));
+        ecmp.pair.expect_none(&lost, changes, what);
     };
     ecmp.wait_until_replicated();
 
@@ -278,6 +270,7 @@ fn stopping_the_announcement_before_lb_refuses_no_connection() {
     let Some(mut ecmp) = EcmpPair::start() else {
         return;
     };
+    let changes = ecmp.pair.role_changes();
     let client = ecmp.pair.lab.remote().clone();
     let clients = Clients::start(&client);
     ecmp.pair.wait_for_writes(&clients);
@@ -285,19 +278,15 @@ fn stopping_the_announcement_before_lb_refuses_no_connection() {
     // In a planned stop, the announcement is stopped first, and then `lb`.
     ecmp.announcers[0].terminate(WAIT_TIMEOUT).unwrap();
     ecmp.wait_for_routes(&[2]);
-    let leaderless_rejections = ecmp.leaderless_rejections(1);
     assert!(ecmp.pair.balancer(1).terminate().unwrap().success());
     ecmp.pair.wait_for_writes(&clients);
     let reports = clients.stop();
-    // On a busy machine the leader may change during the test. Connections are then correctly
-    // rejected.
-    if leaderless_rejections + ecmp.leaderless_rejections(2) == 0 {
-        let mut failures = reports
-            .frequent_writes
-            .failures()
-            .chain(reports.patient_writes.failures());
-        assert!(failures.all(|(_, write_failure)| *write_failure != Failure::Refused));
-    }
+    let failures = reports
+        .frequent_writes
+        .failures()
+        .chain(reports.patient_writes.failures());
+    let refusals = Vec::from_iter(failures.filter(|(_, failure)| **failure == Failure::Refused));
+    ecmp.pair.expect_none(&refusals, changes, "a planned stop");
 
     // In an unplanned stop, only the agent stops. The script detects this and removes the VIP.
     ecmp.pair.balancer(1).start_process().unwrap();

@@ -150,7 +150,7 @@ fn the_vip_moves_to_the_working_balancer_and_stays_there() {
     };
     let client = setup.pair.lab.client().clone();
     let (active, standby) = setup.roles();
-    let term = setup.pair.cluster_term();
+    let changes = setup.pair.role_changes();
     let clients = Clients::start(&client);
     setup.pair.wait_for_writes(&clients);
 
@@ -162,7 +162,7 @@ fn the_vip_moves_to_the_working_balancer_and_stays_there() {
     setup.expect_active(active);
 
     // The active balancer loses its link.
-    let log_before = setup.pair.balancer(active).output();
+    println!("{}", setup.pair.balancer(active).output());
     let mut idle = client.enter(|| Connection::open(address::WRITE, WAIT_TIMEOUT).unwrap());
     let unplugged_at = Instant::now();
     setup.pair.lab.unplug_balancer(active).unwrap();
@@ -189,11 +189,10 @@ fn the_vip_moves_to_the_working_balancer_and_stays_there() {
         "the active balancer was disconnected: {}",
         reports.outage(unplugged_at)
     );
-    // Clients may also see errors because of an election of the cluster, on a busy machine.
-    if setup.pair.cluster_term() == term {
-        let failures = failures_outside(&reports.patient_writes, unplugged_at, plugged_at);
-        assert_eq!(failures, [""; 0], "{log_before}\n{}", setup.pair.logs());
-    }
+    let failures = failures_outside(&reports.patient_writes, unplugged_at, plugged_at);
+    setup
+        .pair
+        .expect_none(&failures, changes, "writes with both links");
     for report in [&reports.frequent_writes, &reports.patient_writes] {
         assert_eq!(report.lost(&client, address::WRITE).unwrap(), [""; 0]);
     }
@@ -210,7 +209,7 @@ fn open_connections_continue_when_the_vip_moves() {
         return;
     };
     let (active, standby) = setup.roles();
-    let term = setup.pair.cluster_term();
+    let changes = setup.pair.role_changes();
     let from = SocketAddr::new(Family::V4.unspecified(), 0);
     let services = [Family::V4.read(), Family::V4.write()].into_iter().cycle();
     let client = setup.pair.lab.client().clone();
@@ -237,10 +236,9 @@ fn open_connections_continue_when_the_vip_moves() {
         has_vip(setup.pair.namespace(standby))
     });
     let failures = failures_of(&mut connections);
-    // On a busy machine, the leader may change during the test. Its connections are reset then.
-    if setup.pair.cluster_term() == term {
-        assert_eq!(failures, [], "{}", setup.pair.logs());
-    }
+    setup
+        .pair
+        .expect_none(&failures, changes, "the VIP has moved");
 
     // The link between the balancers times out at about this moment. Until then, it looks good
     // enough for a handover.
@@ -266,9 +264,9 @@ fn open_connections_continue_when_the_vip_moves() {
     setup.daemons[standby - 1].terminate(WAIT_TIMEOUT).unwrap();
     setup.expect_active(active);
     let failures = failures_of(&mut connections);
-    if setup.pair.cluster_term() == term {
-        assert_eq!(failures, [], "{}", setup.pair.logs());
-    }
+    setup
+        .pair
+        .expect_none(&failures, changes, "the VIP has returned");
     setup.shut_down();
 }
 
