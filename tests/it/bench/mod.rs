@@ -368,6 +368,14 @@ fn bench_fleet_measures_idle_clusters_and_their_failovers() {
     let rows = fleet::run(Effort::Smoke).expect("the benchmark runs");
     let row_keys = check_rows("fleet", &rows, |row| row.unit == "count");
     assert!(row_keys.contains(&row_key("idle: CPU", "HAProxy", "ms/s")));
+    let requests = rows
+        .iter()
+        .filter(|row| row.name == "idle: requests of checks");
+    let requests: Vec<f64> = requests.map(|row| row.median).collect();
+    assert!(
+        (0.75..1.33).contains(&(requests[0] / requests[1])),
+        "{requests:?}"
+    );
     let added = "3 of 10 leaders lost: added to a failover";
     assert!(row_keys.contains(&row_key(added, "lb", "ms")));
     assert!(rows.iter().all(|row| row.unit != "count" || row.max == 0.0));

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use lb_lab::balancer::Balancer;
+use lb_lab::lab::address::{Family, Host, Network};
 use lb_lab::lab::{Lab, NIC, Process, address};
 use lb_lab::wait::{interrupted, pause};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -24,8 +25,11 @@ use super::scale::{cpu_seconds, resident_mebibytes};
 const BENCH: &str = "fleet";
 const FIRST_WRITE_PORT: u16 = 20_000;
 const FIRST_READ_PORT: u16 = 22_000;
-/// A kept connection of a check is replaced once in this time.
-const IDLE_WINDOW: Duration = Duration::from_secs(5);
+/// That of Patroni's own haproxy.cfg. With one second, both balancers and the servers need more than
+/// two cores.
+const INTERVAL: &str = "3s";
+/// A multiple of [`INTERVAL`].
+const IDLE_WINDOW: Duration = Duration::from_secs(6);
 
 /// Measures everything.
 pub fn run(effort: Effort) -> Result<Vec<Row>> {
@@ -44,7 +48,23 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
     balancer.start_process()?;
     let haproxy = start_haproxy(&lab, clusters)?;
     pause(IDLE_WINDOW * 2);
+    let requests = || {
+        [1, 2].map(|number| {
+            servers.requests(Network::Front.address(Family::V4, Host::Balancer(number)))
+        })
+    };
+    let (before, started) = (requests(), Instant::now());
     let mut rows = measure_idle(balancer.pid().unwrap_or_default(), haproxy.pid(), rounds)?;
+    for ((path, before), after) in ["lb", "HAProxy"].into_iter().zip(before).zip(requests()) {
+        let rate = f64::from(after - before) / started.elapsed().as_secs_f64();
+        rows.push(Row::new(
+            BENCH,
+            "idle: requests of checks",
+            path,
+            "1/s",
+            &[rate],
+        ));
+    }
     drop(haproxy);
 
     // The control: a single failover shows the time that the checks need anyway.
@@ -142,7 +162,7 @@ fn configuration(clusters: u16) -> String {
         };
         format!(
             "[pool.p{number}]\nserver = {:?}\n\
-             check = {{ type = \"http\", interval = \"1s\", rise = 1 }}\n\
+             check = {{ type = \"http\", interval = \"{INTERVAL}\", rise = 1 }}\n\
              role = {{ leader = \"/primary\", replica = \"/replica\" }}\n{}{}",
             NODES.map(server),
             service("w", FIRST_WRITE_PORT, "leader"),
@@ -164,7 +184,14 @@ fn start_haproxy(lab: &Lab, clusters: u16) -> Result<Process> {
             text += &format!("  option httpchk GET /{role}\n");
             for node in NODES {
                 let (host, port) = (address::node(node), FIRST_PORT + number);
-                text += &format!("  server n{node} {host}:{port} check inter 1s rise 1\n");
+                // `lb` does not ask a leader whether it is a replica.
+                let check = if (role, node) == ("replica", 1) {
+                    "no-check"
+                } else {
+                    "check"
+                };
+                text +=
+                    &format!("  server n{node} {host}:{port} {check} inter {INTERVAL} rise 1\n");
             }
         }
     }

@@ -1,8 +1,9 @@
-//! The servers of all clusters of `fleet`, on one thread. Each answers HTTP requests for its role.
+//! The servers of all clusters of `fleet`, on one thread. Each answers requests for its role as
+//! Patroni does: in HTTP/1.0, with its state as JSON, and then it closes the connection.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
@@ -22,6 +23,12 @@ const POLL_TIMEOUT: Timespec = Timespec {
     tv_nsec: 100_000_000,
 };
 
+const HEADERS: &str = "Server: BaseHTTP/0.6 Python/3.11.2\r\n\
+    Date: Fri, 01 Jan 2027 00:00:00 GMT\r\nContent-Type: application/json\r\n";
+const STATE: &str = r#""state": "running", "postmaster_start_time": "2027-01-01 00:00:00+00:00",
+"server_version": 150014, "xlog": {"location": 67108960}, "timeline": 1, "dcs_last_seen": 1798761600,
+"database_system_identifier": "7300000000000000000", "patroni": {"version": "4.0.4", "scope": "db"}"#;
+
 /// A cluster's number, and a node.
 type ServerId = (u16, usize);
 
@@ -36,6 +43,8 @@ struct State {
     sockets: HashMap<u64, (ServerId, Socket)>,
     /// The leading node of each cluster.
     leaders: Vec<usize>,
+    /// The number of requests from each address.
+    requests: HashMap<IpAddr, u32>,
 }
 
 /// The running servers. Dropping this ends their thread.
@@ -49,6 +58,7 @@ impl Servers {
             poller: Arc::clone(&poller),
             sockets: HashMap::new(),
             leaders: vec![1; clusters.into()],
+            requests: HashMap::new(),
         })));
         let all: Vec<u16> = (0..clusters).collect();
         for node in NODES {
@@ -78,6 +88,11 @@ impl Servers {
                 Ok(())
             })
         })
+    }
+
+    /// Returns the number of requests that have come from `address`.
+    pub(super) fn requests(&self, address: IpAddr) -> u32 {
+        lock(&self.0).requests.get(&address).copied().unwrap_or(0)
     }
 
     /// Makes a `node` the leader of these `clusters`.
@@ -125,7 +140,8 @@ impl State {
     fn handle(&mut self, key: u64) -> io::Result<()> {
         match self.sockets.get(&key) {
             Some((id, Socket::Listener(listener))) => {
-                if let Ok((stream, _)) = listener.accept() {
+                if let Ok((stream, client)) = listener.accept() {
+                    *self.requests.entry(client.ip()).or_default() += 1;
                     stream.set_nonblocking(true)?;
                     let entry = (self.watch(&stream)?, *id);
                     let socket = Socket::Stream(stream);
@@ -153,10 +169,13 @@ fn answer(mut stream: &TcpStream, is_leader: bool) -> bool {
         Ok(length) => String::from_utf8_lossy(&buffer[..length]),
         Err(error) => return error.kind() == ErrorKind::WouldBlock,
     };
-    let response = match request.starts_with("GET /primary ") == is_leader {
-        true => "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n",
-        false => "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n",
+    let status = match request.starts_with("GET /primary ") == is_leader {
+        true => "200 OK",
+        false => "503 Service Unavailable",
     };
-    let is_last = request.contains(" HTTP/1.0\r\n") || request.contains("Connection: close");
-    stream.write_all(response.as_bytes()).is_ok() && !is_last
+    let role = if is_leader { "primary" } else { "replica" };
+    let response = format!("HTTP/1.0 {status}\r\n{HEADERS}\r\n{{\"role\": \"{role}\", {STATE}}}");
+    // HAProxy may already have reset the connection.
+    let _ = stream.write_all(response.as_bytes());
+    false
 }
