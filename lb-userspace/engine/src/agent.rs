@@ -25,6 +25,7 @@ mod reload;
 pub mod replication;
 mod rotation;
 mod service_spec;
+mod services;
 mod siblings;
 mod silence;
 pub(crate) mod status;
@@ -32,13 +33,12 @@ pub(crate) mod status;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use lb_api::ServiceState;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_config::{
-    Clock, Config, Mode, PoolName, QuietTime, Route, ServerName, Service, ServiceName, slot_count,
+    Clock, Config, Mode, PoolName, Route, ServerName, Service, ServiceName, slot_count,
 };
 
 use crate::action::{Action, NicVips, Notice};
@@ -47,6 +47,7 @@ use crate::agent::first_server::FirstServers;
 use crate::agent::invariants::BeforeEvent;
 use crate::agent::links::DownLink;
 use crate::agent::lookups::Lookups;
+use crate::agent::services::Services;
 use crate::durations::COMMAND_WAIT;
 use crate::event::{ClientFailure, Event, NextHop, Role};
 use crate::fate::DrainPolicy;
@@ -68,19 +69,6 @@ const SERVICES_PER_WORK: usize = 16;
 /// the plan needs an equal table, that table is copied instead, which costs one unit.
 const NEW_TABLE_WORK: usize = 4;
 
-/// The configured services, by VIP and port.
-pub(crate) type Listeners = BTreeMap<SocketAddr, ServiceName>;
-
-/// What is known about a service in the tables. This is kept for removed services as long as they
-/// have targets.
-#[derive(Clone, Debug)]
-pub(crate) struct ServiceRecord {
-    pub(crate) listen: SocketAddr,
-    pub(crate) drain_timeout: Duration,
-    pub(crate) quiet_time: QuietTime,
-    pub(crate) pool: Option<PoolName>,
-}
-
 /// Decides what the balancer does.
 ///
 /// Large fields are shared between clones and copied on the first change. So a clone is cheap, and
@@ -92,19 +80,12 @@ pub struct Agent {
     pub(crate) pools: BTreeMap<PoolName, Arc<Pool>>,
     pub(crate) installed: Arc<KernelTables>,
     pub(crate) draining: Arc<Draining>,
-    /// Targets for new connections, by VIP and port of the service.
-    pub(crate) serving: Arc<BTreeMap<SocketAddr, BTreeSet<TargetId>>>,
-    /// Last known state of each service, and when the service entered it. Used to report changes.
-    pub(crate) service_states: BTreeMap<SocketAddr, (ServiceState, Instant)>,
     /// Routes to the server addresses, or why there is none.
     pub(crate) routes: Arc<BTreeMap<IpAddr, Result<NextHop, String>>>,
     /// Network interfaces that cannot send packets, and why.
     pub(crate) down_links: Arc<BTreeMap<u32, DownLink>>,
-    pub(crate) listeners: Listeners,
     /// For each IP address, the pools that have a server with this address.
     pub(crate) pools_by_address: Arc<BTreeMap<IpAddr, Vec<PoolName>>>,
-    /// Services in the tables, and removed services that still have targets.
-    pub(crate) service_records: BTreeMap<ServiceId, ServiceRecord>,
     /// True if the desired tables may have changed.
     pub(crate) tables_outdated: bool,
     /// What the installed tables of each service were computed from.
@@ -129,6 +110,7 @@ pub struct Agent {
     clock: Option<Clock>,
     /// Pools with first checks in the current batch of events.
     undecided: BTreeSet<PoolName>,
+    services: Services,
     stalls: Stalls,
     paths: paths::Paths,
     first_servers: FirstServers,
@@ -175,14 +157,10 @@ impl Agent {
         let routes = targets.map(|target| (target.server.ip(), Ok(target.next_hop)));
         let mut agent = Self {
             pools: pools.collect(),
-            listeners: reload::listeners(&config),
             pools_by_address: Arc::new(reload::pools_by_address(&config)),
             routes: Arc::new(routes.collect()),
             down_links: Arc::default(),
             draining: Arc::default(),
-            serving: Arc::default(),
-            service_states: BTreeMap::new(),
-            service_records: BTreeMap::new(),
             tables_outdated: true,
             specs: BTreeMap::new(),
             changed_pools: BTreeSet::new(),
@@ -196,6 +174,7 @@ impl Agent {
             clock: None,
             started: now,
             undecided: BTreeSet::new(),
+            services: Services::default(),
             stalls: Stalls::new(now),
             paths: paths::Paths::default(),
             first_servers: FirstServers::default(),
@@ -206,14 +185,14 @@ impl Agent {
             installed: Arc::new(installed),
         };
         agent.lookups.update_hosts(&agent.config, now);
-        agent.update_service_records();
+        agent.services.configure(&agent.config, &agent.installed);
         // The previous agent may have forgotten a cluster, and died before it had found the next one.
         agent.remember_clusters(|pool, member| {
             let forgotten = member.is_none().then(String::new);
             clusters.get(&pool.name).cloned().or(forgotten)
         });
         agent.adopt();
-        agent.update_service_states(now);
+        agent.services.update_states(now, &agent.config);
         let mut actions = Vec::new();
         for pool in agent.pools.values_mut() {
             Arc::make_mut(pool).update_leader(now, None, &mut actions);
@@ -319,7 +298,7 @@ impl Agent {
     fn record_waiting(&mut self, services: &BTreeSet<SocketAddr>) -> Vec<Action> {
         let names = services
             .iter()
-            .filter_map(|listen| self.listeners.get(listen));
+            .filter_map(|listen| self.services.name_at(listen));
         let services = names.filter_map(|name| self.config.services.get(name));
         // During a pause, a new leader would not end the wait.
         let services = services.filter(|service| service.pause.is_none());
@@ -453,13 +432,8 @@ impl Agent {
 
     /// Lets the servers of new pools keep the roles that they have in the tables, until their first checks.
     fn adopt_servers(&mut self, is_new: impl Fn(&PoolName) -> bool) {
-        let serving = Arc::make_mut(&mut self.serving);
-        for service in self
-            .config
-            .services
-            .values()
-            .filter(|service| is_new(&service.pool))
-        {
+        let services = self.config.services.values();
+        for service in services.filter(|service| is_new(&service.pool)) {
             let Some(pool) = self.pools.get_mut(&service.pool).map(Arc::make_mut) else {
                 continue;
             };
@@ -483,7 +457,7 @@ impl Agent {
                     pool.adopt(server, role, service.replica.as_ref());
                 }
             }
-            serving.insert(service.listen, self.installed.selectable(service.listen));
+            self.services.set_serving(service.listen, &self.installed);
         }
     }
 
@@ -568,10 +542,10 @@ impl Agent {
             }
             invariants::assert_slots(&self.installed, &ops);
             invariants::assert_write_services(self);
-            self.update_service_records();
+            self.services.update_records(&self.config, &self.installed);
             actions.insert(0, Action::Apply(ops));
         }
-        actions.extend(self.update_service_states(now));
+        actions.extend(self.services.update_states(now, &self.config));
         self.update_vips(&mut actions);
         self.update_close_rules(now, &mut actions);
         actions
@@ -584,11 +558,11 @@ impl Agent {
         let unused = self.unused_targets(&specs);
         let mut installed_services = self.installed.services.keys();
         let has_removed_service =
-            installed_services.any(|listen| !self.listeners.contains_key(listen));
+            installed_services.any(|listen| self.services.name_at(listen).is_none());
         if specs.is_empty() && unused.is_empty() && !has_removed_service {
             return TableChange::default();
         }
-        let records = self.service_records.iter();
+        let records = self.services.records().iter();
         let previous_ids = records.map(|(&id, record)| (record.listen, id)).collect();
         let half_lengths = slot_count::half_lengths(&self.config);
         let change = desired::build_tables(
@@ -600,13 +574,12 @@ impl Agent {
         );
         let without_room = change.without_room.iter();
         for &(listen, server) in without_room.filter(|entry| !self.without_room.contains(entry)) {
-            if let Some(service) = self.listeners.get(&listen).cloned() {
+            if let Some(service) = self.services.name_at(&listen).cloned() {
                 actions.push(Action::Notice(Notice::TablesFull { service, server }));
             }
         }
-        let all_serving = Arc::make_mut(&mut self.serving);
         for spec in specs {
-            all_serving.insert(spec.listen, change.desired.selectable(spec.listen));
+            self.services.set_serving(spec.listen, &change.desired);
             self.specs.insert(spec.listen, Arc::new(spec));
         }
         // Store no spec for a service that lacked space, so that the next plan treats the service
@@ -673,7 +646,7 @@ impl Agent {
     /// Returns the targets that need a reset of their connections now.
     fn targets_to_reset(&mut self, now: Instant) -> BTreeSet<TargetId> {
         self.notice_stall(now);
-        let serving = self.serving();
+        let serving = self.services.all_serving();
         self.remember_first_servers(now);
         let mut draining = std::mem::take(&mut self.draining);
         let decide = |id| {
@@ -707,15 +680,10 @@ impl Agent {
             })
             .collect();
         if !unused.is_empty() {
-            let serving = self.serving();
+            let serving = self.services.all_serving();
             unused.retain(|id| !serving.contains(id));
         }
         unused
-    }
-
-    /// Returns the targets for new connections of all services.
-    fn serving(&self) -> BTreeSet<TargetId> {
-        self.serving.values().flatten().copied().collect()
     }
 
     /// Returns the service of a target and its pool, unless the service was removed.
@@ -725,8 +693,8 @@ impl Agent {
 
     /// Returns the configured service with this ID and its pool.
     pub(crate) fn service_by_id(&self, service: ServiceId) -> Option<(&Service, &Pool)> {
-        let record = self.service_records.get(&service)?;
-        let service = self.listeners.get(&record.listen)?;
+        let record = self.services.records().get(&service)?;
+        let service = self.services.name_at(&record.listen)?;
         let service = self.config.services.get(service)?;
         Some((service, self.pools.get(&service.pool)?))
     }
@@ -746,39 +714,5 @@ impl Agent {
             Some(mode != target.mode)
         };
         is_former() == Some(true)
-    }
-
-    /// Returns the state of a service.
-    pub(crate) fn service_state(&self, service: &Service) -> ServiceState {
-        let serving = self.serving.get(&service.listen);
-        if service.pause.is_some() {
-            ServiceState::Paused
-        } else if serving.is_some_and(|targets| !targets.is_empty()) {
-            ServiceState::Serving
-        } else {
-            ServiceState::NoTarget
-        }
-    }
-
-    /// Stores the current state of each service. Returns the notices about changes.
-    fn update_service_states(&mut self, now: Instant) -> Vec<Action> {
-        let config = Arc::clone(&self.config);
-        let changes = config.services.values().filter_map(|service| {
-            let state = self.service_state(service);
-            let known = self.service_states.get(&service.listen).copied();
-            if known.is_none_or(|(previous, _)| previous != state) {
-                self.service_states.insert(service.listen, (state, now));
-            }
-            let previous = known.map_or(ServiceState::NoTarget, |(previous, _)| previous);
-            // The further listeners of a wildcard change together with the first one.
-            (state != previous && !service.name.has_address()).then(|| {
-                Action::Notice(Notice::Service {
-                    service: service.name.clone(),
-                    state,
-                    after_pause: previous == ServiceState::Paused,
-                })
-            })
-        });
-        changes.collect()
     }
 }

@@ -113,7 +113,7 @@ impl Agent {
         let service = self.installed.targets.get(&id)?.service;
         Some(match self.service_by_id(service) {
             Some((service, _)) => service.quiet_time,
-            None => self.service_records.get(&service)?.quiet_time,
+            None => self.services.records().get(&service)?.quiet_time,
         })
     }
 
@@ -122,7 +122,12 @@ impl Agent {
         let found = self.installed.targets.get(&id).and_then(|target| {
             let name = match self.service_by_id(target.service) {
                 Some((service, _)) => &service.pool,
-                None => self.service_records.get(&target.service)?.pool.as_ref()?,
+                None => self
+                    .services
+                    .records()
+                    .get(&target.service)?
+                    .pool
+                    .as_ref()?,
             };
             Some((target, self.config.pools.get(name)?))
         });

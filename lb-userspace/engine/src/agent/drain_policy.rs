@@ -64,7 +64,7 @@ impl Agent {
             return Fate::new(Row::Other, DrainPolicy::Keep);
         };
         let Some((service, pool)) = self.service_by_id(target.service) else {
-            let record = self.service_records.get(&target.service);
+            let record = self.services.records().get(&target.service);
             let time = record.map_or(Service::DRAIN_TIMEOUT, |record| record.drain_timeout);
             return Fate::new(Row::Drained, DrainPolicy::Drain(Deadline::after(time)));
         };
@@ -206,7 +206,7 @@ impl Agent {
 
     /// Returns true if new connections of `service` reach a server that is more than a last resort.
     fn has_good_target(&self, service: &Service, pool: &Pool) -> bool {
-        let serving = self.serving.get(&service.listen).into_iter().flatten();
+        let serving = self.services.serving(&service.listen).into_iter().flatten();
         let targets = serving.filter_map(|id| self.installed.targets.get(id));
         let servers: BTreeSet<SocketAddr> = targets.map(|target| target.server).collect();
         !servers.is_empty()

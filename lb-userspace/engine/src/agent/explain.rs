@@ -45,7 +45,11 @@ impl<'a> Explainer<'a> {
             .iter()
             .filter(|service| !service.name.has_address());
         let services = services.map(|&service| {
-            let targets = agent.serving.get(&service.listen).into_iter().flatten();
+            let targets = agent
+                .services
+                .serving(&service.listen)
+                .into_iter()
+                .flatten();
             let targets = agent.installed.targets_of(targets);
             let mut servers: Vec<_> = targets.map(|(_, target)| target.server).collect();
             servers.sort_unstable();

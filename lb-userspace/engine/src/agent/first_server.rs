@@ -95,7 +95,7 @@ impl Agent {
         state.last_target.retain(|_, id| targets.contains_key(id));
         let services = self.config.services.values();
         for service in services.filter(|service| service.algorithm == Algorithm::First) {
-            for &id in self.serving.get(&service.listen).into_iter().flatten() {
+            for &id in self.services.serving(&service.listen).into_iter().flatten() {
                 state.last_selected.insert(id, now);
                 state.last_target.insert(service.listen, id);
             }

@@ -13,7 +13,7 @@ use lb_common::tables::service::ServiceId;
 use lb_config::{Config, PoolName, Service, Vips};
 
 use crate::action::{Action, NicVips, UnconfiguredVips};
-use crate::agent::{Agent, ServiceRecord};
+use crate::agent::Agent;
 use crate::pool::Pool;
 use crate::pool::member::Member;
 use crate::record::{Records, take_renamed};
@@ -58,17 +58,13 @@ impl Agent {
             Arc::make_mut(pool).update_leader(now, None, &mut actions);
         }
         self.lookups.update_hosts(&self.config, now);
-        self.listeners = listeners(&self.config);
-        Arc::make_mut(&mut self.serving).retain(|listen, _| self.listeners.contains_key(listen));
-        self.service_states
-            .retain(|listen, _| self.listeners.contains_key(listen));
+        self.services.configure(&self.config, &self.installed);
         self.without_room.clear();
         self.specs
-            .retain(|listen, _| self.listeners.contains_key(listen));
+            .retain(|listen, _| self.services.name_at(listen).is_some());
         self.pools_by_address = Arc::new(pools_by_address(&self.config));
         let servers = &self.pools_by_address;
         Arc::make_mut(&mut self.routes).retain(|address, _| servers.contains_key(address));
-        self.update_service_records();
         self.compare_all_services();
         actions
     }
@@ -95,48 +91,6 @@ impl Agent {
         self.changed_pools = self.config.pools.keys().cloned().collect();
         self.deferred_services.clear();
         self.tables_outdated = true;
-    }
-
-    /// Updates what is known about the services in the tables. Removed services stay as long as
-    /// they have targets.
-    pub(crate) fn update_service_records(&mut self) {
-        let targets = self.installed.targets.values();
-        let used_ids: BTreeSet<ServiceId> = targets.map(|target| target.service).collect();
-        self.service_records.retain(|id, _| used_ids.contains(id));
-        // The kernel's tables have no entry for a service that is proxied, or whose address is gone. After
-        // a start, only its targets show its ID.
-        let targets = self.installed.targets.values();
-        let orphans = targets.filter(|target| !self.service_records.contains_key(&target.service));
-        let mut ids = BTreeMap::from_iter(orphans.map(|target| (target.service, target.listen)));
-        ids.extend(
-            self.installed
-                .services
-                .iter()
-                .map(|(&listen, entry)| (entry.id, listen)),
-        );
-        for (id, listen) in ids {
-            let name = self.listeners.get(&listen);
-            let service = name.and_then(|name| self.config.services.get(name));
-            let record = match (service, self.service_records.get(&id)) {
-                (Some(service), _) => ServiceRecord {
-                    listen,
-                    drain_timeout: service.drain_timeout,
-                    quiet_time: service.quiet_time,
-                    pool: Some(service.pool.clone()),
-                },
-                (None, Some(old)) => ServiceRecord {
-                    listen,
-                    ..old.clone()
-                },
-                (None, None) => ServiceRecord {
-                    listen,
-                    drain_timeout: Service::DRAIN_TIMEOUT,
-                    quiet_time: lb_config::QuietTime::Off,
-                    pool: None,
-                },
-            };
-            self.service_records.insert(id, record);
-        }
     }
 
     /// Returns the VIPs that the agent adds to the network interface.
@@ -170,14 +124,6 @@ impl Agent {
             actions.push(Action::SetVips(vips));
         }
     }
-}
-
-/// Returns the services by VIP and port.
-pub(crate) fn listeners(config: &Config) -> crate::agent::Listeners {
-    let services = config.services.values();
-    services
-        .map(|service| (service.listen, service.name.clone()))
-        .collect()
 }
 
 /// Returns the pools of each server address.

@@ -65,7 +65,7 @@ impl Agent {
         let ids: BTreeMap<_, TargetId> = installed
             .map(|(&id, target)| ((target.listen, target.server, target.mode), id))
             .collect();
-        let serving = self.serving();
+        let serving = self.services.all_serving();
         let mut draining = std::mem::take(&mut self.draining);
         let mut has_changed = false;
         let answers = descriptions

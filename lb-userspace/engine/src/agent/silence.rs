@@ -99,14 +99,14 @@ impl Agent {
         let listeners: BTreeSet<_> = targets.map(|(_, target)| target.listen).collect();
         let silent = listeners.iter().filter_map(|listen| {
             let ids = self
-                .serving
-                .get(listen)
+                .services
+                .serving(listen)
                 .filter(|ids| !ids.is_empty() && ids.iter().all(|&id| self.is_silent(id)))?;
             let hosts = self
                 .installed
                 .targets_of(ids)
                 .map(|(_, target)| target.server.ip());
-            Some((self.listeners.get(listen)?.clone(), hosts.collect()))
+            Some((self.services.name_at(listen)?.clone(), hosts.collect()))
         });
         silent.collect()
     }

@@ -36,7 +36,7 @@ impl Agent {
     /// Counts services and servers. This is much cheaper than [`Self::status`].
     pub fn summary(&self, now: Instant) -> Summary {
         let services = self.config.services.values();
-        let states = services.map(|service| self.service_state(service));
+        let states = services.map(|service| self.services.state(service));
         let serving = states.filter(|&state| state == ServiceState::Serving);
         let mut summary = Summary {
             services: self.config.services.len(),
@@ -100,7 +100,7 @@ impl Agent {
             let target = self.installed.targets.get(&id)?;
             let service_and_pool = self.service_of_target(target);
             let pool = service_and_pool.map(|(_, pool)| pool.name.clone());
-            let record = self.service_records.get(&target.service);
+            let record = self.services.records().get(&target.service);
             let (service, server) = match (service_and_pool, self.target_names(id)) {
                 (_, Some((service, server))) => (Some(service.clone()), Some(server.clone())),
                 (Some((service, _)), None) => (Some(service.name.clone()), None),
@@ -125,7 +125,7 @@ impl Agent {
     fn fates(&self) -> Vec<FateStatus> {
         let fates = self.draining.fates().filter_map(|(id, fate)| {
             let target = self.installed.targets.get(&id)?;
-            let service = self.listeners.get(&target.listen).cloned();
+            let service = self.services.name_at(&target.listen).cloned();
             let server = self.target_names(id).map(|(_, server)| server.clone());
             Some(FateStatus {
                 id: id.0,
@@ -158,9 +158,8 @@ impl Agent {
     }
 
     fn service_status(&self, service: &Service, now: Instant) -> ServiceStatus {
-        let serving = self.serving.get(&service.listen);
-        let state = self.service_states.get(&service.listen);
-        let since = state.map_or(self.started, |(_, since)| *since);
+        let serving = self.services.serving(&service.listen);
+        let since = self.services.state_since(service).unwrap_or(self.started);
         let pool = self.pools.get(&service.pool);
         let installed = self.installed.targets_of(serving.into_iter().flatten());
         let mut targets: Vec<TargetStatus> = installed
@@ -183,7 +182,7 @@ impl Agent {
             algorithm: service.algorithm,
             mode: self.present_mode(service),
             pool: service.pool.clone(),
-            state: self.service_state(service),
+            state: self.services.state(service),
             resumes_in_ms: service
                 .pause
                 .map(|pause| milliseconds(pause.until.saturating_duration_since(now))),
