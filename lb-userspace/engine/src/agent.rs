@@ -20,6 +20,7 @@ mod member_lists;
 pub mod outlook;
 mod paths;
 mod pauses;
+mod planner;
 pub mod rebalance_plan;
 mod reload;
 pub mod replication;
@@ -41,12 +42,13 @@ use lb_config::{
     Clock, Config, Mode, PoolName, Route, ServerName, Service, ServiceName, slot_count,
 };
 
-use crate::action::{Action, NicVips, Notice};
+use crate::action::{Action, NicVips};
 use crate::agent::draining::Draining;
 use crate::agent::first_server::FirstServers;
 use crate::agent::invariants::BeforeEvent;
 use crate::agent::links::DownLink;
 use crate::agent::lookups::Lookups;
+use crate::agent::planner::Planner;
 use crate::agent::services::Services;
 use crate::durations::COMMAND_WAIT;
 use crate::event::{ClientFailure, Event, NextHop, Role};
@@ -55,19 +57,9 @@ use crate::layers::Discovered;
 use crate::pool::Pool;
 use crate::record::{Records, take_renamed};
 use crate::server::stalls::Stalls;
-use crate::tables::desired::{self, NoRoom, ServiceSpec, TableChange};
+use crate::tables::desired::ServiceSpec;
 use crate::tables::installed::{KernelTables, Op, TargetEntry};
 use crate::tables::plan::plan;
-
-/// Maximum work that one plan spends on slot tables. It only counts services in which nothing but
-/// the usable servers or their weights has changed. Copying a slot table costs one unit.
-const TABLE_WORK_PER_PLAN: usize = 32;
-/// A plan also takes time for every unchanged service. So it may spend at least one unit for this many
-/// services, which limits the number of plans.
-const SERVICES_PER_WORK: usize = 16;
-/// The work to compute a slot table, which takes about a millisecond. If the previous service in
-/// the plan needs an equal table, that table is copied instead, which costs one unit.
-const NEW_TABLE_WORK: usize = 4;
 
 /// Decides what the balancer does.
 ///
@@ -86,19 +78,6 @@ pub struct Agent {
     pub(crate) down_links: Arc<BTreeMap<u32, DownLink>>,
     /// For each IP address, the pools that have a server with this address.
     pub(crate) pools_by_address: Arc<BTreeMap<IpAddr, Vec<PoolName>>>,
-    /// True if the desired tables may have changed.
-    pub(crate) tables_outdated: bool,
-    /// What the installed tables of each service were computed from.
-    pub(crate) specs: BTreeMap<SocketAddr, Arc<ServiceSpec>>,
-    /// Pools that have changed since their services were compared with `specs`.
-    pub(crate) changed_pools: BTreeSet<PoolName>,
-    /// Services that get their new tables in a later plan.
-    pub(crate) deferred_services: BTreeSet<ServiceName>,
-    /// Index of the first deferred service in the configuration. The next plan starts with it.
-    next_service: usize,
-    /// Services and servers that were left out of the desired tables, because the BPF maps are
-    /// full.
-    pub(crate) without_room: Vec<NoRoom>,
     pub(crate) lookups: Lookups,
     /// The VIPs in the last [`Action::SetVips`].
     pub(crate) last_vips: Option<NicVips>,
@@ -111,6 +90,7 @@ pub struct Agent {
     /// Pools with first checks in the current batch of events.
     undecided: BTreeSet<PoolName>,
     services: Services,
+    planner: Planner,
     stalls: Stalls,
     paths: paths::Paths,
     first_servers: FirstServers,
@@ -161,12 +141,6 @@ impl Agent {
             routes: Arc::new(routes.collect()),
             down_links: Arc::default(),
             draining: Arc::default(),
-            tables_outdated: true,
-            specs: BTreeMap::new(),
-            changed_pools: BTreeSet::new(),
-            deferred_services: BTreeSet::new(),
-            next_service: 0,
-            without_room: Vec::new(),
             lookups: Lookups::default(),
             last_vips: None,
             discovered: Vec::new(),
@@ -175,6 +149,7 @@ impl Agent {
             started: now,
             undecided: BTreeSet::new(),
             services: Services::default(),
+            planner: Planner::default(),
             stalls: Stalls::new(now),
             paths: paths::Paths::default(),
             first_servers: FirstServers::default(),
@@ -186,6 +161,7 @@ impl Agent {
         };
         agent.lookups.update_hosts(&agent.config, now);
         agent.services.configure(&agent.config, &agent.installed);
+        agent.planner.configure(&agent.config, &agent.services);
         // The previous agent may have forgotten a cluster, and died before it had found the next one.
         agent.remember_clusters(|pool, member| {
             let forgotten = member.is_none().then(String::new);
@@ -273,8 +249,8 @@ impl Agent {
             } => self.update_pool(&pool, |pool| pool.record_agent_report(now, &server, report)),
             Event::ClientFailed { id, failure } => self.record_client_failure(now, id, failure),
             Event::ConnectionsCounted { open } => {
-                self.tables_outdated |=
-                    Arc::make_mut(&mut self.draining).record_connection_counts(&open);
+                let frees_ids = Arc::make_mut(&mut self.draining).record_connection_counts(&open);
+                self.planner.request_if(frees_ids);
                 Vec::new()
             }
             Event::Established { counts } => {
@@ -320,8 +296,7 @@ impl Agent {
             return;
         };
         if self.next_hop(server) != route.as_ref().ok() {
-            self.changed_pools.extend(pools.iter().cloned());
-            self.tables_outdated = true;
+            self.planner.review(pools);
         }
         if self.routes.get(&server) != Some(&route) {
             Arc::make_mut(&mut self.routes).insert(server, route);
@@ -373,8 +348,7 @@ impl Agent {
             self.touched_records.insert(name.clone());
         }
         if table_inputs(pool) != previous_inputs {
-            self.changed_pools.insert(name.clone());
-            self.tables_outdated = true;
+            self.planner.review([name]);
         }
         self.remove_servers_left_behind(name);
         actions
@@ -482,7 +456,7 @@ impl Agent {
         let mut actions: Vec<Action> = actions.collect();
         self.end_pauses(now);
         self.confirm_detours();
-        self.tables_outdated |= self.close_rules.is_postponed;
+        self.planner.request_if(self.close_rules.is_postponed);
         self.request_member_lists(now, &mut actions);
         self.start_lookups(now, &mut actions);
         actions
@@ -514,14 +488,23 @@ impl Agent {
     /// If the tables must change, inserts the plan before all other `actions`, so that they do not
     /// delay a change that affects client connections.
     fn plan_changes(&mut self, now: Instant, mut actions: Vec<Action>) -> Vec<Action> {
-        if !self.tables_outdated && !self.draining.is_reset_due(now) {
+        if !self.planner.is_due() && !self.draining.is_reset_due(now) {
             return actions;
         }
-        let change = self.table_change(&mut actions);
-        // If a service had no space in the tables, try again after the next event, because the
-        // removal of another service may have freed space.
-        self.tables_outdated = self.has_deferred_changes()
-            || self.without_room.iter().any(|(_, server)| server.is_none());
+        // `service_spec` borrows the whole agent, but does not read the planner.
+        let mut planner = std::mem::take(&mut self.planner);
+        let specs = planner.changed_specs(&self.config, |service| self.service_spec(service));
+        self.planner = planner;
+        let unused = self.unused_targets(&specs);
+        let change = self.planner.table_change(
+            &self.config,
+            &self.installed,
+            &mut self.services,
+            specs,
+            &unused,
+            &mut actions,
+        );
+        self.planner.finish();
         let resets = self.targets_to_reset(now);
         let ops = plan(&change.installed, &change.desired, &resets);
         if !ops.is_empty() {
@@ -551,96 +534,10 @@ impl Agent {
         actions
     }
 
-    /// Returns how the tables must change. In the usual case, no input of the tables has changed,
-    /// and the result is empty.
-    fn table_change(&mut self, actions: &mut Vec<Action>) -> TableChange {
-        let specs = self.changed_specs();
-        let unused = self.unused_targets(&specs);
-        let mut installed_services = self.installed.services.keys();
-        let has_removed_service =
-            installed_services.any(|listen| self.services.name_at(listen).is_none());
-        if specs.is_empty() && unused.is_empty() && !has_removed_service {
-            return TableChange::default();
-        }
-        let records = self.services.records().iter();
-        let previous_ids = records.map(|(&id, record)| (record.listen, id)).collect();
-        let half_lengths = slot_count::half_lengths(&self.config);
-        let change = desired::build_tables(
-            &self.installed,
-            &previous_ids,
-            &half_lengths,
-            &specs,
-            &unused,
-        );
-        let without_room = change.without_room.iter();
-        for &(listen, server) in without_room.filter(|entry| !self.without_room.contains(entry)) {
-            if let Some(service) = self.services.name_at(&listen).cloned() {
-                actions.push(Action::Notice(Notice::TablesFull { service, server }));
-            }
-        }
-        for spec in specs {
-            self.services.set_serving(spec.listen, &change.desired);
-            self.specs.insert(spec.listen, Arc::new(spec));
-        }
-        // Store no spec for a service that lacked space, so that the next plan treats the service
-        // as changed and tries again.
-        for (listen, _) in &change.without_room {
-            self.specs.remove(listen);
-        }
-        self.without_room.clone_from(&change.without_room);
-        change
-    }
-
-    /// Returns the specs of the changed services. Once the work reaches [`TABLE_WORK_PER_PLAN`],
-    /// the remaining services are deferred to later plans, so that a leader change does not wait
-    /// for a thousand tables. Services with a single slot are never deferred, because a deferred
-    /// write service would still use the old leader while other services use the new one.
-    fn changed_specs(&mut self) -> Vec<ServiceSpec> {
-        let config = Arc::clone(&self.config);
-        let changed_pools = std::mem::take(&mut self.changed_pools);
-        let deferred = std::mem::take(&mut self.deferred_services);
-        // Start with the first service that the last plan deferred, so that no service starves.
-        let start = std::mem::take(&mut self.next_service);
-        let services = config.services.values().enumerate();
-        let services = services.clone().skip(start).chain(services.take(start));
-        let (mut specs, mut left_out, mut work) = (Vec::new(), Vec::new(), 0);
-        let work_max = TABLE_WORK_PER_PLAN.max(config.services.len() / SERVICES_PER_WORK);
-        for (index, service) in services {
-            let was_deferred = deferred.contains(&service.name);
-            let previous = self.specs.get(&service.listen);
-            if !was_deferred && previous.is_some() && !changed_pools.contains(&service.pool) {
-                continue;
-            }
-            let is_full = work >= work_max;
-            if was_deferred && is_full {
-                left_out.push((index, service.name.clone()));
-                continue;
-            }
-            let Some(spec) = self.service_spec(service) else {
-                continue;
-            };
-            if previous.is_some_and(|previous| **previous == spec) {
-                continue;
-            }
-            if previous.is_some_and(|previous| spec.only_needs_new_table(previous)) {
-                if is_full {
-                    left_out.push((index, service.name.clone()));
-                    continue;
-                }
-                let is_copy = specs.last().is_some_and(|last| spec.has_table_of(last));
-                work += if is_copy { 1 } else { NEW_TABLE_WORK };
-            }
-            specs.push(spec);
-        }
-        self.next_service = left_out.first().map_or(0, |(index, _)| *index);
-        self.deferred_services = left_out.into_iter().map(|(_, name)| name).collect();
-        specs
-    }
-
     /// Returns true if the last plan has deferred some changes. Then [`Self::handle_all`] must be
     /// called again soon, even without an event.
     pub fn has_deferred_changes(&self) -> bool {
-        !self.deferred_services.is_empty()
+        self.planner.has_deferred_changes()
     }
 
     /// Returns the targets that need a reset of their connections now.
@@ -704,7 +601,7 @@ impl Agent {
     pub fn has_former_mode(&self, id: TargetId) -> bool {
         let is_former = || {
             let target = self.installed.targets.get(&id)?;
-            let spec = self.specs.get(&target.listen)?;
+            let spec = self.planner.spec(&target.listen)?;
             let mode = match self.next_hop(target.server.ip()) {
                 Some(next_hop) => next_hop.mode(spec.mode),
                 // Without a route, a server on this host stays in `local` mode.

@@ -51,8 +51,7 @@ impl Agent {
                 pool.update_leader(now, None, &mut actions);
                 Vec::new()
             });
-            self.changed_pools.insert(name);
-            self.tables_outdated = true;
+            self.planner.review([&name]);
         }
         actions
     }

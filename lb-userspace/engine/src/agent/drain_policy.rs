@@ -185,11 +185,8 @@ impl Agent {
         let is_usable =
             route::select_servers(service.route, candidates).contains(&candidate.server);
         // The same server may get the new connections on another path.
-        let mut servers = self
-            .specs
-            .get(&service.listen)
-            .into_iter()
-            .flat_map(|spec| &spec.servers);
+        let spec = self.planner.spec(&service.listen);
+        let mut servers = spec.into_iter().flat_map(|spec| &spec.servers);
         let is_replaced = service.algorithm == Algorithm::First
             && servers.any(|it| it.usable && it.server != service.server_address(candidate.server));
         // Only another balancer or a previous agent can have seen it fail.

@@ -82,9 +82,7 @@ impl Agent {
         self.first_servers.peers = choices;
         let services = self.config.services.values();
         let agreed = services.filter(|service| is_agreed(service));
-        self.changed_pools
-            .extend(agreed.map(|service| service.pool.clone()));
-        self.tables_outdated = true;
+        self.planner.review(agreed.map(|service| &service.pool));
         true
     }
 

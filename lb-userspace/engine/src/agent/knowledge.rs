@@ -27,8 +27,7 @@ impl Agent {
         let known_pool = self.pools.get_mut(pool).map(Arc::make_mut);
         let known_pool = known_pool.ok_or_else(|| format!("there is no pool {pool}"))?;
         let (term, actions) = known_pool.accept(now, server)?;
-        self.changed_pools.insert(pool.clone());
-        self.tables_outdated = true;
+        self.planner.review([pool]);
         self.touched_records.insert(pool.clone());
         Ok((term, self.plan_changes(now, actions)))
     }

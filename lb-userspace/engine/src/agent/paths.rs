@@ -66,14 +66,12 @@ impl Agent {
 
     fn review_pools_of(&mut self, server: IpAddr) {
         let pools = self.pools_by_address.get(&server).into_iter().flatten();
-        self.changed_pools.extend(pools.cloned());
-        self.tables_outdated = true;
+        self.planner.review(pools);
     }
 
     pub(super) fn set_host_rules(&mut self, rules: Vec<HostRule>) {
         self.paths.rules = Some(rules.into());
-        self.changed_pools.extend(self.pools.keys().cloned());
-        self.tables_outdated = true;
+        self.planner.review(self.pools.keys());
     }
 
     /// Returns the mode in which a service gets its new connections now.

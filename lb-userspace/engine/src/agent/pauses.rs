@@ -25,6 +25,6 @@ impl Agent {
         for service in services.filter(|service| has_ended(service)) {
             service.pause = None;
         }
-        self.compare_all_services();
+        self.planner.review_all(&self.config);
     }
 }

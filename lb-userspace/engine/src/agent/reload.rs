@@ -59,13 +59,10 @@ impl Agent {
         }
         self.lookups.update_hosts(&self.config, now);
         self.services.configure(&self.config, &self.installed);
-        self.without_room.clear();
-        self.specs
-            .retain(|listen, _| self.services.name_at(listen).is_some());
         self.pools_by_address = Arc::new(pools_by_address(&self.config));
         let servers = &self.pools_by_address;
         Arc::make_mut(&mut self.routes).retain(|address, _| servers.contains_key(address));
-        self.compare_all_services();
+        self.planner.configure(&self.config, &self.services);
         actions
     }
 
@@ -83,14 +80,6 @@ impl Agent {
         });
         let clusters = Vec::from_iter(clusters);
         self.former_clusters.extend(clusters);
-    }
-
-    /// Makes the next plan compare all services with their tables, because their settings may have
-    /// changed.
-    pub(crate) fn compare_all_services(&mut self) {
-        self.changed_pools = self.config.pools.keys().cloned().collect();
-        self.deferred_services.clear();
-        self.tables_outdated = true;
     }
 
     /// Returns the VIPs that the agent adds to the network interface.

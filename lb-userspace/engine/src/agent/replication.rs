@@ -91,7 +91,7 @@ impl Agent {
             .map(|answer| answer.map_err(str::to_owned))
             .collect();
         self.draining = draining;
-        self.tables_outdated |= has_changed;
+        self.planner.request_if(has_changed);
         answers
     }
 
