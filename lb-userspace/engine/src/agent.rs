@@ -32,7 +32,7 @@ mod silence;
 pub(crate) mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -51,7 +51,7 @@ use crate::agent::lookups::Lookups;
 use crate::agent::planner::Planner;
 use crate::agent::services::Services;
 use crate::durations::COMMAND_WAIT;
-use crate::event::{ClientFailure, Event, NextHop, Role};
+use crate::event::{ClientFailure, Event, Role};
 use crate::fate::DrainPolicy;
 use crate::layers::Discovered;
 use crate::pool::Pool;
@@ -61,6 +61,8 @@ use crate::tables::desired::ServiceSpec;
 use crate::tables::installed::{KernelTables, Op, TargetEntry};
 use crate::tables::plan::plan;
 
+type Pools = BTreeMap<PoolName, Arc<Pool>>;
+
 /// Decides what the balancer does.
 ///
 /// Large fields are shared between clones and copied on the first change. So a clone is cheap, and
@@ -69,15 +71,11 @@ use crate::tables::plan::plan;
 pub struct Agent {
     pub(crate) config: Arc<Config>,
     pub(crate) started: Instant,
-    pub(crate) pools: BTreeMap<PoolName, Arc<Pool>>,
+    pub(crate) pools: Pools,
     pub(crate) installed: Arc<KernelTables>,
     pub(crate) draining: Arc<Draining>,
-    /// Routes to the server addresses, or why there is none.
-    pub(crate) routes: Arc<BTreeMap<IpAddr, Result<NextHop, String>>>,
     /// Network interfaces that cannot send packets, and why.
     pub(crate) down_links: Arc<BTreeMap<u32, DownLink>>,
-    /// For each IP address, the pools that have a server with this address.
-    pub(crate) pools_by_address: Arc<BTreeMap<IpAddr, Vec<PoolName>>>,
     pub(crate) lookups: Lookups,
     /// The VIPs in the last [`Action::SetVips`].
     pub(crate) last_vips: Option<NicVips>,
@@ -132,13 +130,8 @@ impl Agent {
                 Arc::new(Pool::with_record(settings, record, now)),
             )
         });
-        let targets = installed.targets.values();
-        let targets = targets.filter(|target| target.mode != Mode::Proxy);
-        let routes = targets.map(|target| (target.server.ip(), Ok(target.next_hop)));
         let mut agent = Self {
             pools: pools.collect(),
-            pools_by_address: Arc::new(reload::pools_by_address(&config)),
-            routes: Arc::new(routes.collect()),
             down_links: Arc::default(),
             draining: Arc::default(),
             lookups: Lookups::default(),
@@ -151,7 +144,7 @@ impl Agent {
             services: Services::default(),
             planner: Planner::default(),
             stalls: Stalls::new(now),
-            paths: paths::Paths::default(),
+            paths: paths::Paths::new(&config, &installed),
             first_servers: FirstServers::default(),
             silences: BTreeMap::new(),
             former_clusters: BTreeMap::new(),
@@ -215,17 +208,17 @@ impl Agent {
                 report,
             } => self.record_check(now, &pool, &server, report),
             Event::RouteChanged { server, route } => {
-                self.set_detour(now, server, false);
-                self.set_route(server, route);
+                self.paths.set_route(server, route, None, &mut self.planner);
                 Vec::new()
             }
             Event::HostRules { rules } => {
-                self.set_host_rules(rules);
+                self.paths.set_rules(rules);
+                self.planner.review(self.pools.keys());
                 Vec::new()
             }
             Event::Detoured { server, why } => {
-                self.set_detour(now, server, true);
-                self.set_route(server, Err(why));
+                self.paths
+                    .set_route(server, Err(why), Some(now), &mut self.planner);
                 Vec::new()
             }
             Event::LinksChanged { down } => {
@@ -288,29 +281,6 @@ impl Agent {
             }
         }
         actions
-    }
-
-    /// Stores the route to a server address, or why there is none.
-    fn set_route(&mut self, server: IpAddr, route: Result<NextHop, String>) {
-        let Some(pools) = self.pools_by_address.get(&server) else {
-            return;
-        };
-        if self.next_hop(server) != route.as_ref().ok() {
-            self.planner.review(pools);
-        }
-        if self.routes.get(&server) != Some(&route) {
-            Arc::make_mut(&mut self.routes).insert(server, route);
-        }
-    }
-
-    /// Returns the next hop to a server address, if there is a route to it.
-    pub(crate) fn next_hop(&self, server: IpAddr) -> Option<&NextHop> {
-        self.routes.get(&server)?.as_ref().ok()
-    }
-
-    /// Returns why there is no route to a server address.
-    pub(crate) fn why_unreachable(&self, server: IpAddr) -> Option<&String> {
-        self.routes.get(&server)?.as_ref().err()
     }
 
     /// Applies `change` to a pool and records whether this may change the tables.
@@ -455,7 +425,7 @@ impl Agent {
             pools.flat_map(|name| self.update_pool(name, |pool| pool.expire(now, &stalls)));
         let mut actions: Vec<Action> = actions.collect();
         self.end_pauses(now);
-        self.confirm_detours();
+        self.paths.confirm_detours(&self.pools, &mut self.planner);
         self.planner.request_if(self.close_rules.is_postponed);
         self.request_member_lists(now, &mut actions);
         self.start_lookups(now, &mut actions);
@@ -602,7 +572,7 @@ impl Agent {
         let is_former = || {
             let target = self.installed.targets.get(&id)?;
             let spec = self.planner.spec(&target.listen)?;
-            let mode = match self.next_hop(target.server.ip()) {
+            let mode = match self.paths.next_hop(target.server.ip()) {
                 Some(next_hop) => next_hop.mode(spec.mode),
                 // Without a route, a server on this host stays in `local` mode.
                 None if target.mode == Mode::Local => Mode::Local,

@@ -253,7 +253,7 @@ fn explain_service(
         return "gets new connections".to_owned();
     }
     let reason = why_unused(service, !serving.is_empty(), (member, candidate));
-    let unreachable = match agent.why_unreachable(candidate.server.ip()) {
+    let unreachable = match agent.paths.why_unreachable(candidate.server.ip()) {
         Some(why) if !agent.reaches(service, candidate.server.ip()) => {
             format!("; unreachable: {why}")
         }

@@ -37,7 +37,7 @@ impl Agent {
     fn clients_with_check_address(&self, pool: &PoolName, name: &ServerName) -> Option<u64> {
         let mut members = self.pools.get(pool)?.members.iter();
         let server = &members.find(|member| member.server.name == *name)?.server;
-        let check_source = self.next_hop(server.address.ip())?.snat;
+        let check_source = self.paths.next_hop(server.address.ip())?.snat;
         let addresses = &self.config.snat.addresses;
         let mut addresses = addresses
             .iter()

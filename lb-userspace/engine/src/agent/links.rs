@@ -80,7 +80,7 @@ impl Agent {
         let address = pool.members[pool.index_of(server)?].server.address.ip();
         let links = self.down_links.iter();
         let mut links = links.filter(|(_, link)| !link.is_usable_at(began));
-        let (_, link) = match self.next_hop(address) {
+        let (_, link) = match self.paths.next_hop(address) {
             Some(next_hop) if next_hop.local => None,
             Some(next_hop) => links.find(|(index, _)| **index == next_hop.hop.ifindex),
             None => links.next(),

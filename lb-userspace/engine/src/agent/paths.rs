@@ -8,16 +8,21 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use lb_api::{Concern, Urgency};
-use lb_config::{Mode, PoolName, Service};
+use lb_config::{Config, Mode, PoolName, Service};
 
-use crate::agent::Agent;
-use crate::event::{HostRule, RuleKind};
+use crate::agent::planner::Planner;
+use crate::agent::{Agent, Pools};
+use crate::event::{HostRule, NextHop, RuleKind};
 use crate::pool::Pool;
-use crate::tables::installed::TargetEntry;
+use crate::tables::installed::{KernelTables, TargetEntry};
 
-/// What the host has reported, apart from next hops.
+/// The routes and rules that the host has reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Paths {
+    /// Routes to the server addresses, or why there is none.
+    routes: Arc<BTreeMap<IpAddr, Result<NextHop, String>>>,
+    /// For each IP address, the pools that have a server with this address.
+    pools_by_address: Arc<BTreeMap<IpAddr, Vec<PoolName>>>,
     /// The servers behind an interface without the kernel program, such as a tunnel or a new bridge.
     detoured: BTreeSet<IpAddr>,
     /// The servers whose route has moved there, until a later check passes. While an interface is down,
@@ -28,52 +33,102 @@ pub(super) struct Paths {
 }
 
 impl Paths {
+    /// Adopts the routes in the tables of the previous agent.
+    pub fn new(config: &Config, installed: &KernelTables) -> Self {
+        let targets = installed.targets.values();
+        let targets = targets.filter(|target| target.mode != Mode::Proxy);
+        let routes = targets.map(|target| (target.server.ip(), Ok(target.next_hop)));
+        Self {
+            routes: Arc::new(routes.collect()),
+            pools_by_address: Arc::new(pools_by_address(config)),
+            ..Self::default()
+        }
+    }
+
+    /// Uses the servers of a new configuration, and removes the routes to other addresses.
+    pub fn configure(&mut self, config: &Config) {
+        self.pools_by_address = Arc::new(pools_by_address(config));
+        let servers = &self.pools_by_address;
+        Arc::make_mut(&mut self.routes).retain(|address, _| servers.contains_key(address));
+    }
+
+    /// Stores the route to a server address, or why there is none. `detour` is the time of the report
+    /// if the route is a detour.
+    pub fn set_route(
+        &mut self,
+        server: IpAddr,
+        route: Result<NextHop, String>,
+        detour: Option<Instant>,
+        planner: &mut Planner,
+    ) {
+        let is_first = !self.routes.contains_key(&server);
+        let was_detour = self.detoured.remove(&server);
+        self.unconfirmed.remove(&server);
+        match detour {
+            Some(_) if is_first || was_detour => _ = self.detoured.insert(server),
+            Some(now) => _ = self.unconfirmed.insert(server, now),
+            None => {}
+        }
+        let is_used = self.pools_by_address.contains_key(&server);
+        if is_first || was_detour || is_used && self.next_hop(server) != route.as_ref().ok() {
+            planner.review(self.pools_of(server));
+        }
+        if is_used && self.routes.get(&server) != Some(&route) {
+            Arc::make_mut(&mut self.routes).insert(server, route);
+        }
+    }
+
+    /// Starts to use the detours over which a check has passed.
+    pub fn confirm_detours(&mut self, pools: &Pools, planner: &mut Planner) {
+        for (server, since) in self.unconfirmed.clone() {
+            let members = self
+                .pools_of(server)
+                .iter()
+                .flat_map(|it| &pools[it].members);
+            let members = members.filter(|member| member.server.address.ip() == server);
+            let mut checks = members.flat_map(|member| &member.last_check);
+            if checks.any(|(report, _)| report.outcome.passed() && report.began >= since) {
+                self.unconfirmed.remove(&server);
+                self.detoured.insert(server);
+                planner.review(self.pools_of(server));
+            }
+        }
+    }
+
+    /// Returns the next hop to a server address, if there is a route to it.
+    pub fn next_hop(&self, server: IpAddr) -> Option<&NextHop> {
+        self.routes.get(&server)?.as_ref().ok()
+    }
+
+    /// Returns why there is no route to a server address.
+    pub fn why_unreachable(&self, server: IpAddr) -> Option<&String> {
+        self.routes.get(&server)?.as_ref().err()
+    }
+
+    fn pools_of(&self, server: IpAddr) -> &[PoolName] {
+        self.pools_by_address.get(&server).map_or(&[], |it| it)
+    }
+
+    pub fn set_rules(&mut self, rules: Vec<HostRule>) {
+        self.rules = Some(rules.into());
+    }
+
+    /// Returns the rules for each connection of a service to this server of its pool.
+    fn rules_for(&self, service: &Service, server: SocketAddr) -> impl Iterator<Item = &HostRule> {
+        let (listen, server) = (service.listen, service.server_address(server));
+        self.rules().filter(move |rule| {
+            let hop = self.next_hop(server.ip()).filter(|hop| !hop.local);
+            hop.is_some_and(|hop| rule.applies_to_server(server, hop.snat))
+                || rule.has_any_remote() && rule.applies_to_clients(listen)
+        })
+    }
+
     fn rules(&self) -> impl Iterator<Item = &HostRule> {
         self.rules.iter().flat_map(|rules| rules.iter())
     }
 }
 
 impl Agent {
-    /// Stores whether the route to a server is a detour. Must be called before that route is stored.
-    pub(super) fn set_detour(&mut self, now: Instant, server: IpAddr, is_detour: bool) {
-        let (paths, is_first) = (&mut self.paths, !self.routes.contains_key(&server));
-        let was_detour = paths.detoured.remove(&server);
-        paths.unconfirmed.remove(&server);
-        match is_detour {
-            true if is_first || was_detour => _ = paths.detoured.insert(server),
-            true => _ = paths.unconfirmed.insert(server, now),
-            false => {}
-        }
-        if is_first || was_detour {
-            self.review_pools_of(server);
-        }
-    }
-
-    /// Starts to use the detours over which a check has passed.
-    pub(super) fn confirm_detours(&mut self) {
-        for (server, since) in self.paths.unconfirmed.clone() {
-            let pools = self.pools_by_address.get(&server).into_iter().flatten();
-            let members = pools.flat_map(|name| &self.pools[name].members);
-            let members = members.filter(|member| member.server.address.ip() == server);
-            let mut checks = members.flat_map(|member| &member.last_check);
-            if checks.any(|(report, _)| report.outcome.passed() && report.began >= since) {
-                self.paths.unconfirmed.remove(&server);
-                self.paths.detoured.insert(server);
-                self.review_pools_of(server);
-            }
-        }
-    }
-
-    fn review_pools_of(&mut self, server: IpAddr) {
-        let pools = self.pools_by_address.get(&server).into_iter().flatten();
-        self.planner.review(pools);
-    }
-
-    pub(super) fn set_host_rules(&mut self, rules: Vec<HostRule>) {
-        self.paths.rules = Some(rules.into());
-        self.planner.review(self.pools.keys());
-    }
-
     /// Returns the mode in which a service gets its new connections now.
     pub(crate) fn present_mode(&self, service: &Service) -> Mode {
         match self.installed.services.get(&service.listen) {
@@ -85,7 +140,7 @@ impl Agent {
     /// Returns true if one of the paths of a service leads to a server. A new agent does not know the
     /// routes yet, so it believes the tables.
     pub(super) fn reaches(&self, service: &Service, server: IpAddr) -> bool {
-        match self.routes.get(&server) {
+        match self.paths.routes.get(&server) {
             _ if service.mode == Mode::Proxy => true,
             Some(Ok(_)) => true,
             _ if !self.config.may_take_proxy(service) => false,
@@ -112,8 +167,11 @@ impl Agent {
         }
         let is_proxied = self.present_mode(service) == Mode::Proxy;
         let needs_proxy = |server: SocketAddr| {
-            self.reaches(service, server.ip()) && self.next_hop(server.ip()).is_none()
-                || self.rules_for(service, server).any(|rule| rule.is_certain)
+            self.reaches(service, server.ip()) && self.paths.next_hop(server.ip()).is_none()
+                || self
+                    .paths
+                    .rules_for(service, server)
+                    .any(|rule| rule.is_certain)
         };
         let mut all = pool.members.iter().map(|member| member.server.address);
         let takes_proxy = match (usable.is_empty(), is_proxied) {
@@ -130,19 +188,9 @@ impl Agent {
         }
     }
 
-    /// Returns the rules for each connection of a service to this server of its pool.
-    fn rules_for(&self, service: &Service, server: SocketAddr) -> impl Iterator<Item = &HostRule> {
-        let (listen, server) = (service.listen, service.server_address(server));
-        self.paths.rules().filter(move |rule| {
-            let hop = self.next_hop(server.ip()).filter(|hop| !hop.local);
-            hop.is_some_and(|hop| rule.applies_to_server(server, hop.snat))
-                || rule.has_any_remote() && rule.applies_to_clients(listen)
-        })
-    }
-
     /// Returns true if the kernel path can no longer carry the open connections of a target.
     pub(super) fn has_lost_path(&self, service: &Service, target: &TargetEntry) -> bool {
-        let mut rules = self.rules_for(service, target.server);
+        let mut rules = self.paths.rules_for(service, target.server);
         target.mode != Mode::Proxy
             && (self.paths.detoured.contains(&target.server.ip())
                 || self.config.may_take_proxy(service)
@@ -185,7 +233,7 @@ impl Agent {
             );
             let mut rules = servers
                 .iter()
-                .flat_map(|it| self.rules_for(service, it.server.address));
+                .flat_map(|it| self.paths.rules_for(service, it.server.address));
             let concern = if self.present_mode(service) == Mode::Proxy {
                 Some(describe_detour(
                     name.as_str(),
@@ -207,6 +255,19 @@ impl Agent {
         }
         concerns.into_values().collect()
     }
+}
+
+/// Returns the pools of each server address.
+fn pools_by_address(config: &Config) -> BTreeMap<IpAddr, Vec<PoolName>> {
+    let mut pools_by_address: BTreeMap<IpAddr, Vec<PoolName>> = BTreeMap::new();
+    for pool in config.pools.values() {
+        let addresses = pool.servers.iter().map(|server| server.address.ip());
+        for address in addresses.collect::<BTreeSet<IpAddr>>() {
+            let pools = pools_by_address.entry(address).or_default();
+            pools.push(pool.name.clone());
+        }
+    }
+    pools_by_address
 }
 
 fn describe_detour(service: &str, rule: Option<&HostRule>) -> Concern {

@@ -4,13 +4,13 @@
 //! and their existing connections are drained. The VIP of a removed service stays on the network
 //! interface until its last connection has expired.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use lb_common::tables::service::ServiceId;
-use lb_config::{Config, PoolName, Service, Vips};
+use lb_config::{Config, Service, Vips};
 
 use crate::action::{Action, NicVips, UnconfiguredVips};
 use crate::agent::Agent;
@@ -59,9 +59,7 @@ impl Agent {
         }
         self.lookups.update_hosts(&self.config, now);
         self.services.configure(&self.config, &self.installed);
-        self.pools_by_address = Arc::new(pools_by_address(&self.config));
-        let servers = &self.pools_by_address;
-        Arc::make_mut(&mut self.routes).retain(|address, _| servers.contains_key(address));
+        self.paths.configure(&self.config);
         self.planner.configure(&self.config, &self.services);
         actions
     }
@@ -113,17 +111,4 @@ impl Agent {
             actions.push(Action::SetVips(vips));
         }
     }
-}
-
-/// Returns the pools of each server address.
-pub(super) fn pools_by_address(config: &Config) -> BTreeMap<IpAddr, Vec<PoolName>> {
-    let mut pools_by_address: BTreeMap<IpAddr, Vec<PoolName>> = BTreeMap::new();
-    for pool in config.pools.values() {
-        let addresses = pool.servers.iter().map(|server| server.address.ip());
-        for address in addresses.collect::<BTreeSet<IpAddr>>() {
-            let pools = pools_by_address.entry(address).or_default();
-            pools.push(pool.name.clone());
-        }
-    }
-    pools_by_address
 }

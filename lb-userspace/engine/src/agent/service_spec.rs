@@ -38,7 +38,7 @@ impl Agent {
         let mode = self.select_mode(service, pool, &usable);
         let next_hop = |server| match mode {
             Mode::Proxy => Some(NextHop::PROXY),
-            _ => self.next_hop(server).copied(),
+            _ => self.paths.next_hop(server).copied(),
         };
         let pool_config = self.config.pools.get(&service.pool)?;
         let weight_steps = slot_count::weight_steps(pool_config);

@@ -281,6 +281,7 @@ impl Agent {
             status.warmth = pool.slow_start_percent(member);
             let address = member.server.address.ip();
             status.unreachable = self
+                .paths
                 .why_unreachable(address)
                 .filter(|_| self.lacks_path(&pool.name, address))
                 .cloned();
