@@ -39,7 +39,7 @@ use std::time::Instant;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_config::{
-    Clock, Config, Mode, PoolName, Route, ServerName, Service, ServiceName, slot_count,
+    Clock, Config, Host, Mode, PoolName, Route, ServerName, Service, ServiceName, slot_count,
 };
 
 use crate::action::{Action, NicVips};
@@ -48,10 +48,11 @@ use crate::agent::first_server::FirstServers;
 use crate::agent::invariants::BeforeEvent;
 use crate::agent::links::DownLink;
 use crate::agent::lookups::Lookups;
+use crate::agent::member_lists::MemberLists;
 use crate::agent::planner::Planner;
 use crate::agent::services::Services;
 use crate::durations::COMMAND_WAIT;
-use crate::event::{ClientFailure, Event, Role};
+use crate::event::{Answer, ClientFailure, Event, LookupFailure, Role};
 use crate::fate::DrainPolicy;
 use crate::layers::Discovered;
 use crate::pool::Pool;
@@ -76,11 +77,9 @@ pub struct Agent {
     pub(crate) draining: Arc<Draining>,
     /// Network interfaces that cannot send packets, and why.
     pub(crate) down_links: Arc<BTreeMap<u32, DownLink>>,
-    pub(crate) lookups: Lookups,
+    lookups: Lookups,
     /// The VIPs in the last [`Action::SetVips`].
     pub(crate) last_vips: Option<NicVips>,
-    /// Servers that are not in the configuration yet, or no longer belong to it.
-    pub(crate) discovered: Vec<Discovered>,
     /// Pools whose records may have changed since they were saved.
     pub(crate) touched_records: BTreeSet<PoolName>,
     /// When the records were last compared with the saved ones.
@@ -89,6 +88,7 @@ pub struct Agent {
     undecided: BTreeSet<PoolName>,
     services: Services,
     planner: Planner,
+    member_lists: MemberLists,
     stalls: Stalls,
     paths: paths::Paths,
     first_servers: FirstServers,
@@ -136,13 +136,13 @@ impl Agent {
             draining: Arc::default(),
             lookups: Lookups::default(),
             last_vips: None,
-            discovered: Vec::new(),
             touched_records: config.pools.keys().cloned().collect(),
             clock: None,
             started: now,
             undecided: BTreeSet::new(),
             services: Services::default(),
             planner: Planner::default(),
+            member_lists: MemberLists::default(),
             stalls: Stalls::new(now),
             paths: paths::Paths::new(&config, &installed),
             first_servers: FirstServers::default(),
@@ -152,7 +152,7 @@ impl Agent {
             config: Arc::new(config),
             installed: Arc::new(installed),
         };
-        agent.lookups.update_hosts(&agent.config, now);
+        agent.lookups.configure(&agent.config, now);
         agent.services.configure(&agent.config, &agent.installed);
         agent.planner.configure(&agent.config, &agent.services);
         // The previous agent may have forgotten a cluster, and died before it had found the next one.
@@ -232,7 +232,9 @@ impl Agent {
             } => {
                 let actions =
                     self.update_pool(&pool, |pool| pool.record_watch_report(now, &server, report));
-                self.add_named_server(now, &pool);
+                if let Some(pool) = self.pools.get(&pool) {
+                    self.member_lists.add_named_server(now, &self.config, pool);
+                }
                 actions
             }
             Event::AgentChecked {
@@ -255,7 +257,10 @@ impl Agent {
                 pool,
                 server,
                 report,
-            } => self.record_member_list(now, &pool, &server, report),
+            } => self.pools.get_mut(&pool).map_or(Vec::new(), |pool| {
+                self.member_lists
+                    .record(now, &self.config, Arc::make_mut(pool), &server, report)
+            }),
             Event::HostResolved { host, report } => self.record_lookup(now, &host, report),
             Event::Configured { config } => self.apply_config(now, *config),
             Event::Tick => self.expire(now),
@@ -281,6 +286,29 @@ impl Agent {
             }
         }
         actions
+    }
+
+    fn record_lookup(
+        &mut self,
+        now: Instant,
+        host: &Host,
+        report: Result<Answer, LookupFailure>,
+    ) -> Vec<Action> {
+        let (lookups, mut actions) = (&mut self.lookups, Vec::new());
+        if !lookups.record(now, &self.config, &self.pools, host, report, &mut actions) {
+            // The lookup has added no server, so the leader decision does not have to wait for this
+            // host name any longer.
+            for name in Vec::from_iter(self.pools.keys().cloned()) {
+                actions.extend(self.update_pool(&name, |it| it.stop_waiting_for_host(now, host)));
+            }
+        }
+        actions
+    }
+
+    /// Removes and returns the changes of servers that are not in the configuration yet.
+    pub(crate) fn take_discovered(&mut self) -> impl Iterator<Item = Discovered> + use<> {
+        let addresses = self.lookups.take();
+        addresses.into_iter().chain(self.member_lists.take())
     }
 
     /// Applies `change` to a pool and records whether this may change the tables.
@@ -320,7 +348,7 @@ impl Agent {
         if table_inputs(pool) != previous_inputs {
             self.planner.review([name]);
         }
-        self.remove_servers_left_behind(name);
+        self.member_lists.remove_servers_left_behind(pool);
         actions
     }
 
@@ -427,8 +455,8 @@ impl Agent {
         self.end_pauses(now);
         self.paths.confirm_detours(&self.pools, &mut self.planner);
         self.planner.request_if(self.close_rules.is_postponed);
-        self.request_member_lists(now, &mut actions);
-        self.start_lookups(now, &mut actions);
+        member_lists::request_due(now, &self.config, &mut self.pools, &mut actions);
+        actions.extend(self.lookups.start_due(now));
         actions
     }
 

@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use lb_config::{PoolName, ServerName};
+use lb_config::{Host, PoolName, ServerName};
 
 use crate::action::Action;
-use crate::agent::Agent;
+use crate::agent::{Agent, Pools};
 use crate::event::CheckReport;
 
 impl Agent {
@@ -21,8 +21,10 @@ impl Agent {
         mut report: CheckReport,
     ) -> Vec<Action> {
         self.attribute_to_link(name, server, &mut report);
-        if !report.outcome.passed() {
-            self.look_up_failed_server(now, name, server);
+        if !report.outcome.passed()
+            && let Some(host) = host_of(&self.pools, name, server)
+        {
+            self.lookups.look_up_soon(host, now);
         }
         self.add_limit_hint(name, server, &mut report);
         let mut actions = Vec::new();
@@ -39,7 +41,10 @@ impl Agent {
         } else {
             return actions;
         }
-        self.discover_addresses(self.remove_missing_servers(name, server));
+        if let Some(host) = host_of(&self.pools, name, server) {
+            self.lookups
+                .remove_missing_servers(&self.config, &self.pools, host);
+        }
         actions
     }
 
@@ -55,4 +60,9 @@ impl Agent {
         }
         actions
     }
+}
+
+fn host_of<'a>(pools: &'a Pools, pool: &PoolName, server: &ServerName) -> Option<&'a Host> {
+    let pool = pools.get(pool)?;
+    pool.members[pool.index_of(server)?].server.host.as_ref()
 }

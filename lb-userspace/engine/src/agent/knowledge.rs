@@ -113,9 +113,10 @@ impl Agent {
         said @ (theirs, _): (&Testimony, Option<&Leader>),
     ) -> Vec<Action> {
         let actions = self.update_pool(name, |pool| pool.hear(now, peer, said));
-        let pool = self.pools.get(name);
-        if pool.is_some_and(|pool| !pool.is_working() && pool.shares_names_with(address)) {
-            self.add_members(name, theirs.discovered.clone());
+        let pool = self.pools.get(name).filter(|pool| !pool.is_working());
+        if let Some(pool) = pool.filter(|pool| pool.shares_names_with(address)) {
+            self.member_lists
+                .add_members(&self.config, pool, theirs.discovered.clone());
         }
         actions
     }

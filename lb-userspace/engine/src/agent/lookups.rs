@@ -12,12 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use lb_config::{
-    Config, DnsAnswers, Host, HostServers, PoolName, ResolvedAddresses, ResolvedHosts, ServerName,
-};
+use lb_config::{Config, DnsAnswers, Host, HostServers, ResolvedAddresses, ResolvedHosts};
 
 use crate::action::{Action, Notice, ProblemSource};
-use crate::agent::Agent;
+use crate::agent::Pools;
 use crate::agent::rotation::Rotation;
 use crate::event::{Answer, LookupFailure};
 use crate::layers::Discovered;
@@ -40,7 +38,12 @@ const KUBERNETES_DOMAIN: &str = ".svc.cluster.local";
 
 /// State of the lookups for each host name. The addresses are in the configuration.
 #[derive(Clone, Debug, Default)]
-pub struct Lookups(BTreeMap<Host, Lookup>);
+pub(super) struct Lookups {
+    hosts: BTreeMap<Host, Lookup>,
+    /// New addresses that are not in the configuration yet. Those of one batch of events are applied
+    /// together, because an address can move from one name to another.
+    changed: ResolvedHosts,
+}
 
 #[derive(Clone, Debug, Default)]
 struct Lookup {
@@ -91,7 +94,7 @@ struct Missing {
 
 impl Lookups {
     /// Uses the host names of a new configuration. New ones are looked up at once.
-    pub fn update_hosts(&mut self, config: &Config, now: Instant) {
+    pub fn configure(&mut self, config: &Config, now: Instant) {
         let mut settings: BTreeMap<&Host, (Duration, bool)> = BTreeMap::new();
         for pool in config.pools.values() {
             for HostServers { host, .. } in &pool.host_servers {
@@ -105,9 +108,9 @@ impl Lookups {
                         .ends_with(KUBERNETES_DOMAIN);
             }
         }
-        self.0.retain(|host, _| settings.contains_key(host));
+        self.hosts.retain(|host, _| settings.contains_key(host));
         for (host, (interval, is_complete)) in settings {
-            let lookup = self.0.entry(host.clone()).or_insert_with(|| Lookup {
+            let lookup = self.hosts.entry(host.clone()).or_insert_with(|| Lookup {
                 due: Some(now),
                 ..Lookup::default()
             });
@@ -116,20 +119,20 @@ impl Lookups {
         }
     }
 
-    /// Starts the lookups that are due, and returns their host names.
-    fn start_due(&mut self, now: Instant) -> Vec<Host> {
+    /// Starts the lookups that are due, and returns their actions.
+    pub fn start_due(&mut self, now: Instant) -> Vec<Action> {
         let due = |lookup: &Lookup| lookup.due.is_some_and(|due| due <= now);
-        let lookups = self.0.iter_mut().filter(|(_, lookup)| due(lookup));
-        let hosts = lookups.map(|(host, lookup)| {
+        let lookups = self.hosts.iter_mut().filter(|(_, lookup)| due(lookup));
+        let actions = lookups.map(|(host, lookup)| {
             (lookup.due, lookup.last_request) = (None, Some(now));
-            host.clone()
+            Action::ResolveHost { host: host.clone() }
         });
-        hosts.collect()
+        actions.collect()
     }
 
     /// Requests an early lookup, because the server may have a new address.
-    fn look_up_soon(&mut self, host: &Host, now: Instant) {
-        if let Some(lookup) = self.0.get_mut(host) {
+    pub fn look_up_soon(&mut self, host: &Host, now: Instant) {
+        if let Some(lookup) = self.hosts.get_mut(host) {
             let earliest = lookup
                 .last_request
                 .map_or(now, |requested| now.max(requested + RETRY));
@@ -145,7 +148,7 @@ impl Lookups {
         now: Instant,
         answer: Result<&Answer, String>,
     ) -> bool {
-        let Some(lookup) = self.0.get_mut(host) else {
+        let Some(lookup) = self.hosts.get_mut(host) else {
             return false;
         };
         if let Ok(answer) = answer {
@@ -180,13 +183,13 @@ impl Lookups {
         down: &BTreeSet<SocketAddr>,
     ) -> BTreeSet<SocketAddr> {
         let has_other_host = |address: &SocketAddr| {
-            let mut others = self.0.iter().filter(|(other, _)| *other != host);
+            let mut others = self.hosts.iter().filter(|(other, _)| *other != host);
             others.any(|(_, lookup)| lookup.found.contains(address))
         };
         let shared = found.iter().copied().filter(has_other_host);
         let shared: Vec<SocketAddr> = shared.collect();
         let is_shared = |address: &SocketAddr| {
-            let lookup = self.0.get(host);
+            let lookup = self.hosts.get(host);
             lookup.is_some_and(|lookup| lookup.shared.contains(address))
         };
         let is_moved = |address: &SocketAddr| has_other_host(address) && !is_shared(address);
@@ -204,7 +207,7 @@ impl Lookups {
             is_answered(address) && !found.contains(address) && !is_moved(address)
         });
         let lacking: Vec<SocketAddr> = lacking.collect();
-        let Some(lookup) = self.0.get_mut(host) else {
+        let Some(lookup) = self.hosts.get_mut(host) else {
             return BTreeSet::new();
         };
         let may_rotate = !lookup.has_complete_answers && !lookup.is_from_docker;
@@ -243,7 +246,7 @@ impl Lookups {
     /// Records that DNS has no address for the host name. The `old` addresses stay in use until
     /// their servers are DOWN, because a mistake in DNS must not stop a working pool.
     fn record_no_address(&mut self, host: &Host, now: Instant, old: &ResolvedAddresses) {
-        if let Some(lookup) = self.0.get_mut(host) {
+        if let Some(lookup) = self.hosts.get_mut(host) {
             let missing = |(_, address)| (address, lookup.count_missing(address, now));
             lookup.missing = old.iter().map(missing).collect();
         }
@@ -252,7 +255,7 @@ impl Lookups {
     /// Returns true if the last lookup of the host name has not returned this address, and the
     /// address is not known to be shared with another host name.
     fn is_unconfirmed(&self, host: &Host, address: SocketAddr) -> bool {
-        self.0.get(host).is_some_and(|lookup| {
+        self.hosts.get(host).is_some_and(|lookup| {
             let is_answered = lookup.last_answer.is_some() || lookup.error.is_some();
             is_answered && !lookup.found.contains(&address) && !lookup.shared.contains(&address)
         })
@@ -261,7 +264,7 @@ impl Lookups {
     /// Returns how many answers in a row have lacked this address.
     pub fn missing_answers(&self, host: &Host, address: SocketAddr) -> u32 {
         let missing = self
-            .0
+            .hosts
             .get(host)
             .and_then(|lookup| lookup.missing.get(&address));
         missing.map_or(0, |missing| missing.answers)
@@ -269,7 +272,7 @@ impl Lookups {
 
     /// Describes the age of the answer and the last error, for `lb explain`.
     pub fn describe(&self, host: &Host, now: Instant) -> String {
-        let lookup = self.0.get(host);
+        let lookup = self.hosts.get(host);
         if lookup.is_none() {
             return "looked up when the cluster's member list was read".to_owned();
         }
@@ -292,122 +295,85 @@ impl Lookups {
 
     /// Returns true if the host name has never been resolved and its last lookup has failed.
     pub fn is_unknown(&self, host: &Host) -> bool {
-        let lookup = self.0.get(host);
+        let lookup = self.hosts.get(host);
         lookup.is_some_and(|lookup| lookup.last_answer.is_none() && lookup.error.is_some())
     }
-}
 
-impl Agent {
-    /// Requests the lookups that are due.
-    pub(crate) fn start_lookups(&mut self, now: Instant, actions: &mut Vec<Action>) {
-        let hosts = self.lookups.start_due(now);
-        actions.extend(hosts.into_iter().map(|host| Action::ResolveHost { host }));
-    }
-
-    /// Handles the answer to a lookup.
-    pub(crate) fn record_lookup(
+    /// Handles the answer to a lookup. Returns true if the addresses of `host` have changed.
+    pub fn record(
         &mut self,
         now: Instant,
+        config: &Config,
+        pools: &Pools,
         host: &Host,
         report: Result<Answer, LookupFailure>,
-    ) -> Vec<Action> {
-        let old_addresses = self.host_addresses(host);
-        let down = self.down_addresses(host);
+        actions: &mut Vec<Action>,
+    ) -> bool {
+        let old_addresses = host_addresses(config, host);
+        let down = down_addresses(pools, host);
         let mut addresses = old_addresses.clone();
-        let is_from_docker = self
-            .lookups
-            .0
-            .get(host)
-            .is_some_and(|lookup| lookup.is_from_docker);
+        let is_from_docker = self.hosts.get(host).is_some_and(|it| it.is_from_docker);
         match &report {
             Err(failure) if failure.is_answer && is_from_docker => {
                 addresses = ResolvedAddresses::default();
             }
             // Docker passes an unknown name on, so no answer can also mean that it is gone.
             Err(failure) if failure.is_answer || is_from_docker => {
-                self.lookups.record_no_address(host, now, &old_addresses);
+                self.record_no_address(host, now, &old_addresses);
                 addresses = old_addresses.without(&down);
             }
             Ok(_) | Err(_) => {}
         }
         let result = report.map_err(|failure| failure.reason).and_then(|answer| {
-            let found = self.config.usable_addresses(host, &answer.addresses)?;
+            let found = config.usable_addresses(host, &answer.addresses)?;
             Ok((found, answer))
         });
-        let mut actions = Vec::new();
         let answer = result.as_ref().map(|(_, answer)| answer);
         let answer = answer.map_err(String::clone);
         let problem = answer.clone().err();
-        if self.lookups.record_answer(host, now, answer) {
+        if self.record_answer(host, now, answer) {
             let source = ProblemSource::HostName(host.clone());
             actions.push(Action::Notice(Notice::Problem { source, problem }));
         }
         if let Ok((mut found, answer)) = result {
-            self.discover_addresses(self.release_addresses(host, &found));
+            let released = self.release_addresses(config, host, &found);
+            self.changed.extend(released);
             // For a host name with a port, an incomplete answer means that the query for one
             // address family has failed. Such an answer can be used, because `update` keeps the old
             // addresses of that family.
             if answer.complete || host.port().is_some() {
-                let lookups = &mut self.lookups;
-                let kept =
-                    lookups.record_found(host, now, &found, answer.ttl, &old_addresses, &down);
+                let kept = self.record_found(host, now, &found, answer.ttl, &old_addresses, &down);
                 found.extend(kept);
             } else {
                 found.extend(old_addresses.iter().map(|(_, address)| address));
             }
             addresses = old_addresses.update(&found);
         }
-        if addresses != old_addresses {
-            self.discover_addresses([(host.clone(), addresses)]);
-        } else {
-            // The lookup has added no server, so the leader decision does not have to wait for this
-            // host name any longer.
-            let names: Vec<PoolName> = self.pools.keys().cloned().collect();
-            for name in names {
-                actions
-                    .extend(self.update_pool(&name, |pool| pool.stop_waiting_for_host(now, host)));
-            }
+        let has_changed = addresses != old_addresses;
+        if has_changed {
+            self.changed.insert(host.clone(), addresses);
         }
-        actions
+        has_changed
     }
 
-    /// Stores new addresses of host names. Those of one batch of events are applied together,
-    /// because an address can move from one name to another.
-    pub(crate) fn discover_addresses(
-        &mut self,
-        hosts: impl IntoIterator<Item = (Host, ResolvedAddresses)>,
-    ) {
-        for host in hosts {
-            match self.discovered.first_mut() {
-                Some(Discovered::Addresses(earlier)) => earlier.extend([host]),
-                _ => self
-                    .discovered
-                    .insert(0, Discovered::Addresses([host].into())),
-            }
-        }
+    /// Removes and returns the new addresses of host names.
+    pub fn take(&mut self) -> Option<Discovered> {
+        (!self.changed.is_empty()).then(|| Discovered::Addresses(std::mem::take(&mut self.changed)))
     }
 
-    /// Called after a check of `server`. Removes the servers of its host name that are missing from
+    /// Called after a check of a server of `host`. Removes its servers that are missing from
     /// DNS, if they are DOWN or if their successors have been checked. A DOWN server must not come
     /// back, because its address may belong to another machine by then.
-    pub(crate) fn remove_missing_servers(
-        &self,
-        pool: &PoolName,
-        server: &ServerName,
-    ) -> Option<(Host, ResolvedAddresses)> {
-        let pool = self.pools.get(pool)?;
-        let host = pool.members[pool.index_of(server)?].server.host.as_ref()?;
-        let lookup = self.lookups.0.get(host)?;
-        if lookup.missing.is_empty() {
-            return None;
-        }
-        let old = self.host_addresses(host);
+    pub fn remove_missing_servers(&mut self, config: &Config, pools: &Pools, host: &Host) {
+        let Some(lookup) = self.hosts.get(host).filter(|it| !it.missing.is_empty()) else {
+            return;
+        };
+        let old = host_addresses(config, host);
         let mut kept: BTreeSet<SocketAddr> = old.iter().map(|(_, address)| address).collect();
-        let mut successors = self
-            .members_of(host)
-            .filter(|member| lookup.found.contains(&member.server.address));
+        let mut successors =
+            members_of(pools, host).filter(|member| lookup.found.contains(&member.server.address));
         let has_successors = lookup.found.is_subset(&kept) && !successors.any(Member::is_unchecked);
-        let down = self.down_addresses(host);
+        let down = down_addresses(pools, host);
         let is_removed = |address: &SocketAddr| {
             let missing = lookup.missing.get(address);
             missing.is_some_and(|missing| {
@@ -417,65 +383,57 @@ impl Agent {
         let removed: BTreeSet<SocketAddr> = kept.extract_if(.., is_removed).collect();
         // The configuration may not contain the addresses of the last answer yet.
         kept.extend(&lookup.found);
-        (!removed.is_empty()).then(|| (host.clone(), old.without(&removed).update(&kept)))
-    }
-
-    /// Returns the servers of a host name, in all pools.
-    fn members_of(&self, host: &Host) -> impl Iterator<Item = &Member> {
-        let members = self.pools.values().flat_map(|pool| &pool.members);
-        members.filter(move |member| member.server.host.as_ref() == Some(host))
-    }
-
-    /// Returns the addresses of a host name that checks have found DOWN in all pools.
-    fn down_addresses(&self, host: &Host) -> BTreeSet<SocketAddr> {
-        let is_down = |member: &&Member| {
-            matches!(member.phase, Phase::Down { .. }) && member.failed_checks > 0
-        };
-        let down = self.members_of(host).filter(is_down);
-        let mut down: BTreeSet<SocketAddr> = down.map(|member| member.server.address).collect();
-        for member in self.members_of(host).filter(|member| !is_down(member)) {
-            down.remove(&member.server.address);
+        if !removed.is_empty() {
+            let addresses = old.without(&removed).update(&kept);
+            self.changed.insert(host.clone(), addresses);
         }
-        down
     }
 
     /// Handles addresses that have moved to `host`. `found` contains the addresses that DNS returns
     /// for `host`. They are removed from other host names that no longer resolve to them.
-    fn release_addresses(&self, host: &Host, found: &BTreeSet<SocketAddr>) -> ResolvedHosts {
-        let host_servers = self.config.host_servers();
+    fn release_addresses(
+        &self,
+        config: &Config,
+        host: &Host,
+        found: &BTreeSet<SocketAddr>,
+    ) -> ResolvedHosts {
+        let host_servers = config.host_servers();
         let others = host_servers.filter(|other| other.host != *host);
         let remaining = others.filter_map(|other| {
             let moved = other.addresses.iter().map(|(_, address)| address);
             let moved = moved.filter(|address| {
-                found.contains(address) && self.lookups.is_unconfirmed(&other.host, *address)
+                found.contains(address) && self.is_unconfirmed(&other.host, *address)
             });
             let moved: BTreeSet<SocketAddr> = moved.collect();
             (!moved.is_empty()).then(|| (other.host.clone(), other.addresses.without(&moved)))
         });
         remaining.collect()
     }
+}
 
-    /// Returns the current addresses of a host name.
-    fn host_addresses(&self, host: &Host) -> ResolvedAddresses {
-        let mut host_servers = self.config.host_servers();
-        let host_servers = host_servers.find(|host_servers| host_servers.host == *host);
-        host_servers.map_or(ResolvedAddresses::default(), |host_servers| {
-            host_servers.addresses.clone()
-        })
-    }
+/// Returns the servers of a host name, in all pools.
+fn members_of<'a>(pools: &'a Pools, host: &Host) -> impl Iterator<Item = &'a Member> {
+    let members = pools.values().flat_map(|pool| &pool.members);
+    members.filter(move |member| member.server.host.as_ref() == Some(host))
+}
 
-    /// Requests a lookup after a failed check, because the server may have a new address.
-    pub(crate) fn look_up_failed_server(
-        &mut self,
-        now: Instant,
-        pool: &PoolName,
-        server: &ServerName,
-    ) {
-        if let Some(pool) = self.pools.get(pool)
-            && let Some(index) = pool.index_of(server)
-            && let Some(host) = &pool.members[index].server.host
-        {
-            self.lookups.look_up_soon(host, now);
-        }
+/// Returns the addresses of a host name that checks have found DOWN in all pools.
+fn down_addresses(pools: &Pools, host: &Host) -> BTreeSet<SocketAddr> {
+    let is_down =
+        |member: &&Member| matches!(member.phase, Phase::Down { .. }) && member.failed_checks > 0;
+    let down = members_of(pools, host).filter(is_down);
+    let mut down: BTreeSet<SocketAddr> = down.map(|member| member.server.address).collect();
+    for member in members_of(pools, host).filter(|member| !is_down(member)) {
+        down.remove(&member.server.address);
     }
+    down
+}
+
+/// Returns the current addresses of a host name.
+fn host_addresses(config: &Config, host: &Host) -> ResolvedAddresses {
+    let mut host_servers = config.host_servers();
+    let host_servers = host_servers.find(|host_servers| host_servers.host == *host);
+    host_servers.map_or(ResolvedAddresses::default(), |host_servers| {
+        host_servers.addresses.clone()
+    })
 }

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_config::{
-    AdminState, ListedMembers, MEMBERS_MAX, Member, MemberList, Origin, PoolName, ServerName,
+    AdminState, Config, ListedMembers, MEMBERS_MAX, Member, MemberList, Origin, ServerName,
 };
 
 use crate::action::{Action, Notice, ProblemSource};
-use crate::agent::Agent;
+use crate::agent::Pools;
 use crate::event::Role;
 use crate::layers::Discovered;
 use crate::pool::Pool;
@@ -24,49 +24,59 @@ use crate::verdict::{Reason, Usability};
 /// How long a discovered server that is neither listed nor UP stays in its pool.
 const MISSING_TIME: Duration = Duration::from_hours(24);
 
-impl Agent {
-    /// Requests the lists for which `discover.interval` has passed. A new leader is asked at once.
-    pub(crate) fn request_member_lists(&mut self, now: Instant, actions: &mut Vec<Action>) {
-        for (name, pool) in &mut self.pools {
-            let pool_config = self.config.pools.get(name);
-            let Some(discover) = pool_config.and_then(|pool| pool.discover.as_ref()) else {
-                continue;
-            };
-            let server = match pool.leader() {
-                Some((leader, _)) => Some(leader.server.name.clone()),
-                None => {
-                    pool.discovery
-                        .next_in_turn(now, &informed_servers(pool), discover.interval)
-                }
-            };
-            let Some((server, address)) = server
-                .and_then(|server| address_of(pool, &server).map(|address| (server, address)))
-            else {
-                continue;
-            };
-            if Arc::make_mut(pool).discovery.start_if_due(
-                now,
-                (&server, address),
-                discover.interval,
-            ) {
-                let pool = name.clone();
-                actions.push(Action::ListMembers { pool, server });
-            }
+/// Requests the lists for which `discover.interval` has passed. A new leader is asked at once.
+pub(super) fn request_due(
+    now: Instant,
+    config: &Config,
+    pools: &mut Pools,
+    actions: &mut Vec<Action>,
+) {
+    for (name, pool) in pools {
+        let pool_config = config.pools.get(name);
+        let Some(discover) = pool_config.and_then(|pool| pool.discover.as_ref()) else {
+            continue;
+        };
+        let server = match pool.leader() {
+            Some((leader, _)) => Some(leader.server.name.clone()),
+            None => pool
+                .discovery
+                .next_in_turn(now, &informed_servers(pool), discover.interval),
+        };
+        let Some((server, address)) =
+            server.and_then(|server| address_of(pool, &server).map(|address| (server, address)))
+        else {
+            continue;
+        };
+        if Arc::make_mut(pool)
+            .discovery
+            .start_if_due(now, (&server, address), discover.interval)
+        {
+            let pool = name.clone();
+            actions.push(Action::ListMembers { pool, server });
         }
+    }
+}
+
+/// The new members of pools, until they are taken for the next configuration.
+#[derive(Clone, Debug, Default)]
+pub(super) struct MemberLists(Vec<Discovered>);
+
+impl MemberLists {
+    /// Removes and returns the new lists, the oldest first.
+    pub fn take(&mut self) -> Vec<Discovered> {
+        std::mem::take(&mut self.0)
     }
 
     /// Handles a list of members.
-    pub(crate) fn record_member_list(
+    pub fn record(
         &mut self,
         now: Instant,
-        pool_name: &PoolName,
+        config: &Config,
+        pool: &mut Pool,
         server: &ServerName,
         report: Result<MemberList, String>,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
-        let Some(pool) = self.pools.get_mut(pool_name).map(Arc::make_mut) else {
-            return actions;
-        };
         if let Some(address) = address_of(pool, server) {
             pool.discovery.record_end(now, address, report.is_ok());
         }
@@ -81,9 +91,7 @@ impl Agent {
         }
         let list = report.map(|mut list| {
             for member in std::mem::take(&mut list.members) {
-                let checked = self
-                    .config
-                    .check_members(pool_name, std::slice::from_ref(&member));
+                let checked = config.check_members(&pool.name, std::slice::from_ref(&member));
                 let member = list.usable(checked.map(|()| member));
                 list.members.extend(member);
             }
@@ -100,15 +108,15 @@ impl Agent {
             .discovery
             .record_answer(now, list.is_ok().then_some(server), problem.clone())
         {
-            let source = ProblemSource::MemberList(pool_name.clone());
+            let source = ProblemSource::MemberList(pool.name.clone());
             actions.push(Action::Notice(Notice::Problem { source, problem }));
         }
-        let (Ok(list), Some(discover)) = (list, &self.config.pools[pool_name].discover) else {
+        let (Ok(list), Some(discover)) = (list, &config.pools[&pool.name].discover) else {
             return actions;
         };
         let is_search = discover.regex.is_some();
         if !is_leader || list.skipped.is_some() || list.members.is_empty() && !is_search {
-            self.add_members(pool_name, list.members);
+            self.add_members(config, pool, list.members);
             return actions;
         }
         let listed = list.members.iter().map(|member| member.address);
@@ -124,18 +132,17 @@ impl Agent {
                 Origin::Configured | Origin::Unlisted => is_search,
             });
         let members = join(list.members, kept.map(|member| (&member.server).into()));
-        self.set_members(pool_name, members);
+        self.set_members(pool, members);
         actions
     }
 
     /// Adds the `members` that a pool lacks.
-    pub(super) fn add_members(&mut self, name: &PoolName, mut members: Vec<Member>) {
+    pub fn add_members(&mut self, config: &Config, pool: &Pool, mut members: Vec<Member>) {
         members.retain(|member| {
-            self.config
-                .check_members(name, std::slice::from_ref(member))
+            config
+                .check_members(&pool.name, std::slice::from_ref(member))
                 .is_ok()
         });
-        let pool = &self.pools[name];
         // Only the leader can take a removed server back: a reused host lists itself, too.
         if !pool.is_working() {
             let is_unlisted = |index: usize| pool.members[index].server.origin == Origin::Unlisted;
@@ -147,24 +154,22 @@ impl Agent {
                 .is_some_and(|index| pool.members[index].phase.is_up())
         });
         let members = join(join(up.collect(), members), listed(pool));
-        self.set_members(name, members);
+        self.set_members(pool, members);
     }
 
     /// Removes the discovered servers of a cluster from which the pool's names have moved away.
-    pub(super) fn remove_servers_left_behind(&mut self, name: &PoolName) {
-        let members = &self.pools[name].members;
+    pub fn remove_servers_left_behind(&mut self, pool: &Pool) {
+        let members = &pool.members;
         if members.iter().any(|member| member.is_left_behind) {
             let kept = members.iter().filter(|member| !member.is_left_behind);
             let kept = kept.map(|member| (&member.server).into()).collect();
-            self.discovered
-                .push(Discovered::Members(name.clone(), kept));
+            self.0.push(Discovered::Members(pool.name.clone(), kept));
         }
     }
 
     /// Adds the primary that the Sentinels name, and removes former ones that have not returned.
-    pub(super) fn add_named_server(&mut self, now: Instant, name: &PoolName) {
-        let (Some(pool), Some(settings)) = (self.pools.get(name), self.config.pools.get(name))
-        else {
+    pub fn add_named_server(&mut self, now: Instant, config: &Config, pool: &Pool) {
+        let Some(settings) = config.pools.get(&pool.name) else {
             return;
         };
         let named = pool
@@ -197,7 +202,7 @@ impl Agent {
             .members
             .iter()
             .all(|member| member.server.address.ip().is_loopback());
-        if self.config.check_members(name, &named).is_ok()
+        if config.check_members(&pool.name, &named).is_ok()
             && (is_local || !address.ip().is_loopback())
         {
             let kept = pool
@@ -205,19 +210,16 @@ impl Agent {
                 .iter()
                 .filter(stays)
                 .map(|member| (&member.server).into());
-            self.set_members(name, join(kept.collect(), named));
+            self.set_members(pool, join(kept.collect(), named));
         }
     }
 
-    fn set_members(&mut self, name: &PoolName, members: Vec<Member>) {
+    fn set_members(&mut self, pool: &Pool, members: Vec<Member>) {
         // The configuration file or an operator may override the settings of a listed server. Then
         // every list differs from the pool. This is harmless, because a known list is ignored.
-        let current: BTreeSet<_> = listed(&self.pools[name])
-            .map(|member| member.addresses())
-            .collect();
+        let current: BTreeSet<_> = listed(pool).map(|member| member.addresses()).collect();
         if current != members.iter().map(Member::addresses).collect() {
-            self.discovered
-                .push(Discovered::Members(name.clone(), members));
+            self.0.push(Discovered::Members(pool.name.clone(), members));
         }
     }
 }

@@ -39,7 +39,7 @@ impl Agent {
         for pool in config.pools.values() {
             if let Some(existing) = self.pools.get_mut(&pool.name) {
                 actions.extend(Arc::make_mut(existing).reconfigure(now, pool));
-                self.remove_servers_left_behind(&pool.name);
+                self.member_lists.remove_servers_left_behind(existing);
             } else {
                 new_pools.insert(pool.name.clone());
                 let new = Pool::with_record(pool, take_renamed(&mut gone, pool), now);
@@ -57,7 +57,7 @@ impl Agent {
         {
             Arc::make_mut(pool).update_leader(now, None, &mut actions);
         }
-        self.lookups.update_hosts(&self.config, now);
+        self.lookups.configure(&self.config, now);
         self.services.configure(&self.config, &self.installed);
         self.paths.configure(&self.config);
         self.planner.configure(&self.config, &self.services);

@@ -81,7 +81,7 @@ impl Balancer {
         let actions = self.agent.handle_all(now, events);
         self.add_actions(actions);
         self.steps
-            .extend(self.agent.discovered.drain(..).map(Step::Discover));
+            .extend(self.agent.take_discovered().map(Step::Discover));
     }
 
     /// Returns the next action, which the caller must finish before it calls this again.

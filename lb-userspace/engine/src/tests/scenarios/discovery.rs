@@ -48,8 +48,7 @@ fn requested_lists(actions: &[Action]) -> Vec<String> {
 fn new_member_lists(test_agent: &mut TestAgent) -> Vec<Vec<Member>> {
     let new_member_lists = test_agent
         .agent
-        .discovered
-        .drain(..)
+        .take_discovered()
         .filter_map(|found| match found {
             Discovered::Members(_, members) => Some(members),
             _ => None,

@@ -89,7 +89,7 @@ impl HostTest {
     /// Handles an event, and applies new addresses as `Balancer` does.
     fn handle(&mut self, event: Event) -> Vec<Action> {
         let mut actions = self.test_agent.handle(event);
-        if let Some(Discovered::Addresses(found)) = self.test_agent.agent.discovered.pop() {
+        if let Some(Discovered::Addresses(found)) = self.test_agent.agent.take_discovered().last() {
             self.answers.extend(found);
             let config = Box::new(self.file.resolve_hosts(&self.answers));
             actions.extend(self.test_agent.handle(Event::Configured { config }));

@@ -331,7 +331,7 @@ fn the_sentinels_of_a_reused_host_do_not_count() {
             },
         );
         assert_eq!(test_agent.writer(), Some(1), "{name} at n{primary}");
-        assert!(test_agent.agent.discovered.is_empty());
+        assert!(test_agent.agent.take_discovered().next().is_none());
     }
 }
 
