@@ -74,12 +74,12 @@ pub struct Agent {
     pub(crate) started: Instant,
     pub(crate) pools: Pools,
     pub(crate) installed: Arc<KernelTables>,
-    pub(crate) draining: Arc<Draining>,
+    draining: Arc<Draining>,
     /// Network interfaces that cannot send packets, and why.
-    pub(crate) down_links: Arc<BTreeMap<u32, DownLink>>,
+    down_links: Arc<BTreeMap<u32, DownLink>>,
     lookups: Lookups,
     /// The VIPs in the last [`Action::SetVips`].
-    pub(crate) last_vips: Option<NicVips>,
+    last_vips: Option<NicVips>,
     /// Pools whose records may have changed since they were saved.
     pub(crate) touched_records: BTreeSet<PoolName>,
     /// When the records were last compared with the saved ones.
@@ -93,9 +93,6 @@ pub struct Agent {
     paths: paths::Paths,
     first_servers: FirstServers,
     silences: silence::Silences,
-    /// The clusters of targets whose servers have left a pool without roles.
-    former_clusters: BTreeMap<TargetId, String>,
-    close_rules: close_rules::CloseRules,
 }
 
 impl Agent {
@@ -147,8 +144,6 @@ impl Agent {
             paths: paths::Paths::new(&config, &installed),
             first_servers: FirstServers::default(),
             silences: BTreeMap::new(),
-            former_clusters: BTreeMap::new(),
-            close_rules: close_rules::CloseRules::default(),
             config: Arc::new(config),
             installed: Arc::new(installed),
         };
@@ -160,7 +155,8 @@ impl Agent {
             let forgotten = member.is_none().then(String::new);
             clusters.get(&pool.name).cloned().or(forgotten)
         });
-        agent.adopt();
+        Arc::make_mut(&mut agent.draining).adopt(agent.installed.targets.keys().copied());
+        agent.adopt_servers(|_| true);
         agent.services.update_states(now, &agent.config);
         let mut actions = Vec::new();
         for pool in agent.pools.values_mut() {
@@ -396,12 +392,6 @@ impl Agent {
             })
     }
 
-    /// Sets the initial state from the tables of the previous agent.
-    fn adopt(&mut self) {
-        Arc::make_mut(&mut self.draining).adopt(self.installed.targets.keys().copied());
-        self.adopt_servers(|_| true);
-    }
-
     /// Lets the servers of new pools keep the roles that they have in the tables, until their first checks.
     fn adopt_servers(&mut self, is_new: impl Fn(&PoolName) -> bool) {
         let services = self.config.services.values();
@@ -454,7 +444,7 @@ impl Agent {
         let mut actions: Vec<Action> = actions.collect();
         self.end_pauses(now);
         self.paths.confirm_detours(&self.pools, &mut self.planner);
-        self.planner.request_if(self.close_rules.is_postponed);
+        self.planner.request_if(self.draining.is_postponed());
         member_lists::request_due(now, &self.config, &mut self.pools, &mut actions);
         actions.extend(self.lookups.start_due(now));
         actions
@@ -515,7 +505,6 @@ impl Agent {
                     Op::ClearTarget { id } => {
                         draining.remove(*id);
                         self.silences.remove(id);
-                        self.former_clusters.remove(id);
                     }
                     _ => {}
                 }
@@ -543,7 +532,6 @@ impl Agent {
         self.notice_stall(now);
         let serving = self.services.all_serving();
         self.remember_first_servers(now);
-        let mut draining = std::mem::take(&mut self.draining);
         let decide = |id| {
             let mut fate = self.fate(id);
             if let DrainPolicy::Drain(deadline) = &mut fate.policy
@@ -551,11 +539,10 @@ impl Agent {
             {
                 *deadline = deadline.postpone_command(self.started + COMMAND_WAIT);
             }
-            fate
+            (id, fate)
         };
-        let resets = Arc::make_mut(&mut draining).update(now, &serving, decide);
-        self.draining = draining;
-        resets
+        let fates = BTreeMap::from_iter(self.draining.undecided(&serving).into_iter().map(decide));
+        Arc::make_mut(&mut self.draining).update(now, &serving, |id| fates[&id])
     }
 
     /// Returns the targets that are no longer configured and have no connections, so their IDs are

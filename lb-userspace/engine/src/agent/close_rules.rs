@@ -1,6 +1,5 @@
 //! Gives each draining target the rule by which its connections are closed.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,15 +16,6 @@ use crate::pool::Pool;
 use crate::pool::member::Member;
 use crate::pool::route::RouteCandidate;
 use crate::sessions::{CloseRule, Question};
-
-/// The state of [`Agent::update_close_rules`].
-#[derive(Clone, Debug, Default)]
-pub(super) struct CloseRules {
-    /// The content of the last [`Action::CloseSessions`].
-    rules: Arc<BTreeMap<TargetId, CloseRule>>,
-    /// True if a drain waits for the commands of other balancers.
-    pub(super) is_postponed: bool,
-}
 
 impl Agent {
     /// Adds an action if the targets or their rules have changed.
@@ -44,15 +34,10 @@ impl Agent {
             };
             Some((id, rule))
         });
-        let mut rules: BTreeMap<_, _> = rules.collect();
-        let state = &mut self.close_rules;
-        state.is_postponed =
-            !rules.is_empty() && self.config.peers.is_some() && now < self.started + COMMAND_WAIT;
-        if state.is_postponed {
-            rules.clear();
-        }
-        if rules != *state.rules {
-            let old = std::mem::replace(&mut state.rules, Arc::new(rules.clone()));
+        let rules = rules.collect();
+        let must_wait = self.config.peers.is_some() && now < self.started + COMMAND_WAIT;
+        if let Some(old) = Arc::make_mut(&mut self.draining).set_close_rules(rules, must_wait) {
+            let rules = self.draining.close_rules().clone();
             let new = self.draining.ending().filter(|(id, deadline)| {
                 deadline.is_none() && rules.contains_key(id) && !old.contains_key(id)
             });

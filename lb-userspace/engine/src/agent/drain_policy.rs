@@ -80,10 +80,8 @@ impl Agent {
         let mut it = match servers.position(|it| service.server_address(it) == target.server) {
             Some(index) => self.situation(id, service, pool, index, has_successor),
             None => {
-                let clusters = self
-                    .former_clusters
-                    .get(&id)
-                    .zip(pool.record.cluster.as_ref());
+                let former = self.draining.former_cluster(id);
+                let clusters = former.zip(pool.record.cluster.as_ref());
                 Situation {
                     has_lost: service.route == Route::Leader && pool.leader().is_some(),
                     // Without roles, each server of the former cluster takes writes.

@@ -10,11 +10,14 @@ use std::time::{Duration, Instant};
 use lb_common::tables::target::TargetId;
 
 use crate::fate::{Deadline, DrainPolicy, Fate};
+use crate::sessions::CloseRule;
 
 /// A target ID is free after this many consecutive sweeps of the connection tables have found no
 /// connection to the target. One sweep is not enough, because it may have begun while the target
 /// still got new connections.
 const EMPTY_SWEEPS: u8 = 2;
+
+type CloseRules = BTreeMap<TargetId, CloseRule>;
 
 /// State of one target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,6 +49,11 @@ pub struct Draining {
     next_reset: Option<Instant>,
     /// The targets outside of the slots that had connections at the last count.
     occupied: Vec<TargetId>,
+    /// The clusters of targets whose servers have left a pool without roles.
+    former_clusters: BTreeMap<TargetId, String>,
+    /// The content of the last `Action::CloseSessions`.
+    close_rules: CloseRules,
+    is_postponed: bool,
 }
 
 impl Draining {
@@ -67,6 +75,12 @@ impl Draining {
         let state = self.states.entry(id).or_default();
         state.empty_sweeps = 0;
         !std::mem::replace(&mut state.may_have_connections, true)
+    }
+
+    /// Returns the targets for which [`Self::update`] needs a fate.
+    pub fn undecided(&self, serving: &BTreeSet<TargetId>) -> BTreeSet<TargetId> {
+        let used = self.states.iter().filter(|(_, it)| it.may_have_connections);
+        &BTreeSet::from_iter(used.map(|(&id, _)| id)) - serving
     }
 
     /// Updates all targets and returns those that need a reset of their connections now. `serving`
@@ -194,6 +208,31 @@ impl Draining {
     /// Removes a target when its ID is free.
     pub fn remove(&mut self, id: TargetId) {
         self.states.remove(&id);
+        self.former_clusters.remove(&id);
+    }
+
+    pub fn remember_clusters(&mut self, clusters: Vec<(TargetId, String)>) {
+        self.former_clusters.extend(clusters);
+    }
+
+    pub fn former_cluster(&self, id: TargetId) -> Option<&String> {
+        self.former_clusters.get(&id)
+    }
+
+    /// Stores `rules`, or no rule if they must wait. Returns the previous rules if they differ.
+    pub fn set_close_rules(&mut self, rules: CloseRules, must_wait: bool) -> Option<CloseRules> {
+        self.is_postponed = must_wait && !rules.is_empty();
+        let rules = if must_wait { CloseRules::new() } else { rules };
+        (rules != self.close_rules).then(|| std::mem::replace(&mut self.close_rules, rules))
+    }
+
+    pub fn close_rules(&self) -> &CloseRules {
+        &self.close_rules
+    }
+
+    /// Returns true if a drain waits for the commands of other balancers.
+    pub fn is_postponed(&self) -> bool {
+        self.is_postponed
     }
 
     /// Returns the draining targets with their deadlines.

@@ -77,7 +77,7 @@ impl Agent {
             Some((id, is_needed.then(|| cluster_of(pool, member()))??))
         });
         let clusters = Vec::from_iter(clusters);
-        self.former_clusters.extend(clusters);
+        Arc::make_mut(&mut self.draining).remember_clusters(clusters);
     }
 
     /// Returns the VIPs that the agent adds to the network interface.

@@ -66,8 +66,6 @@ impl Agent {
             .map(|(&id, target)| ((target.listen, target.server, target.mode), id))
             .collect();
         let serving = self.services.all_serving();
-        let mut draining = std::mem::take(&mut self.draining);
-        let mut has_changed = false;
         let answers = descriptions
             .iter()
             .map(|description| -> Result<TargetId, &'static str> {
@@ -84,15 +82,11 @@ impl Agent {
                 let id =
                     id.ok_or("the other balancer does not have this server in the same mode")?;
                 self.check_replicated(id, description, serving.contains(&id))?;
-                has_changed |= Arc::make_mut(&mut draining).expect_connections(id);
+                let is_new = Arc::make_mut(&mut self.draining).expect_connections(id);
+                self.planner.request_if(is_new);
                 Ok(id)
             });
-        let answers = answers
-            .map(|answer| answer.map_err(str::to_owned))
-            .collect();
-        self.draining = draining;
-        self.planner.request_if(has_changed);
-        answers
+        answers.map(|it| it.map_err(str::to_owned)).collect()
     }
 
     /// Checks that this balancer would keep replicated connections to a target. Otherwise, returns
