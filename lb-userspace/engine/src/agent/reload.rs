@@ -21,16 +21,27 @@ use crate::record::{Records, take_renamed};
 impl Agent {
     /// Applies a new configuration.
     pub(crate) fn apply_config(&mut self, now: Instant, config: Config) -> Vec<Action> {
-        let mut actions = Vec::new();
-        self.touched_records.extend(self.pools.keys().cloned());
+        // This comes first, because only the old services and pools lead to a removed server.
         self.remember_clusters(|pool, member| {
-            pool.record
-                .servers
-                .get(&member?.server.name)?
-                .claim
-                .cluster
-                .clone()
+            let word = pool.record.servers.get(&member?.server.name)?;
+            word.claim.cluster.clone()
         });
+        self.config = Arc::new(config);
+        let actions = self.configure_pools(now);
+        self.lookups.configure(&self.config, now);
+        self.paths.configure(&self.config);
+        self.services.configure(&self.config, &self.installed);
+        // This comes last, because it reads the new services. The four calls above it have no order.
+        self.planner.configure(&self.config, &self.services);
+        actions
+    }
+
+    /// Adds, changes and removes pools, so that they match the configuration.
+    fn configure_pools(&mut self, now: Instant) -> Vec<Action> {
+        let (config, mut actions) = (&self.config, Vec::new());
+        // This includes the pools that are removed next, so that their saved records are deleted.
+        self.touched_records.extend(self.pools.keys().cloned());
+        // Pools are removed before others are added, because a renamed pool keeps its record.
         let gone = self
             .pools
             .extract_if(.., |name, _| !config.pools.contains_key(name));
@@ -47,20 +58,12 @@ impl Agent {
                 self.pools.insert(pool.name.clone(), Arc::new(new));
             }
         }
-        self.config = Arc::new(config);
-        // A pool may only have a new name.
+        // A renamed pool needs its roles before its first decision, or it would lose its leader.
         self.adopt_servers(|name| new_pools.contains(name));
-        for (_, pool) in self
-            .pools
-            .iter_mut()
-            .filter(|(name, _)| new_pools.contains(*name))
-        {
+        let pools = self.pools.iter_mut();
+        for (_, pool) in pools.filter(|(name, _)| new_pools.contains(*name)) {
             Arc::make_mut(pool).update_leader(now, None, &mut actions);
         }
-        self.lookups.configure(&self.config, now);
-        self.services.configure(&self.config, &self.installed);
-        self.paths.configure(&self.config);
-        self.planner.configure(&self.config, &self.services);
         actions
     }
 
