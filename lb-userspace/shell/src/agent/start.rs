@@ -50,46 +50,52 @@ pub(super) async fn start(
     };
     let (queries, query_receiver) = admin::query_channel();
     let mut sockets = Some(Sockets::bind(&options.run_dir)?);
-    let mut start_with = async |file: ValidFile| {
-        let attached = attach(file.config, options).await?;
-        if let Some(sockets) = sockets.take() {
-            sockets.serve(&queries);
-        }
-        let rollback = attached.datapath.as_ref().map(Datapath::rollback);
-        let started = activate(attached, options, queries.clone()).await;
-        match (&started, rollback) {
-            (Ok(main_loop), _) => last_valid::save(&main_loop.files, options, file.text),
-            (Err(_), Some(rollback)) => rollback.run().await,
-            (Err(_), None) => {}
-        }
-        started
-    };
+    // A copy with the same text would fail in the same way.
     let fallback = fallback.filter(|copy| !file.as_ref().is_ok_and(|file| file.text == copy.text));
-    let started = match file {
-        Ok(file) => start_with(file).await,
-        Err(cause) => Err(cause.into()),
+    let cause = match file {
+        Ok(file) => match start_with(file, options, &mut sockets, &queries).await {
+            Ok(main_loop) => return Ok((main_loop, query_receiver)),
+            Err(cause) => cause,
+        },
+        Err(cause) => RunError::from(cause),
     };
-    let main_loop = match (started, fallback) {
-        (Err(cause), Some(copy)) => {
-            let Ok(mut main_loop) = start_with(copy).await else {
-                return Err(cause);
-            };
-            let message = match cause {
-                RunError::Config(error) => error.to_string(),
-                cause => with_causes(&cause),
-            };
-            let effect = "running with the last valid file";
-            main_loop.reload_error = Some(reports::log_unused_file(
-                effect,
-                &message,
-                &main_loop.history,
-            ));
-            main_loop.uses_last_valid_file = true;
-            main_loop
-        }
-        (started, _) => started?,
+    let Some(copy) = fallback else {
+        return Err(cause);
     };
+    let Ok(mut main_loop) = start_with(copy, options, &mut sockets, &queries).await else {
+        return Err(cause);
+    };
+    let message = match cause {
+        RunError::Config(error) => error.to_string(),
+        cause => with_causes(&cause),
+    };
+    let effect = "running with the last valid file";
+    let reload_error = reports::log_unused_file(effect, &message, &main_loop.history);
+    main_loop.reload_error = Some(reload_error);
+    main_loop.uses_last_valid_file = true;
     Ok((main_loop, query_receiver))
+}
+
+/// Tries to start with `file`, and saves it as the last valid file if that works. The first attempt
+/// that gets past [`attach`] takes the `sockets` and serves them, also for a later attempt.
+async fn start_with(
+    file: ValidFile,
+    options: &RunOptions,
+    sockets: &mut Option<Sockets>,
+    queries: &mpsc::Sender<Query>,
+) -> Result<MainLoop, RunError> {
+    let attached = attach(file.config, options).await?;
+    if let Some(sockets) = sockets.take() {
+        sockets.serve(queries);
+    }
+    let rollback = attached.datapath.as_ref().map(Datapath::rollback);
+    let started = activate(attached, options, queries.clone()).await;
+    if let Ok(main_loop) = &started {
+        last_valid::save(&main_loop.files, options, file.text);
+    } else if let Some(rollback) = rollback {
+        rollback.run().await;
+    }
+    started
 }
 
 /// An agent that has only attached the kernel program so far.
