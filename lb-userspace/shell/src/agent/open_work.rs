@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lb_api::{OpenWork, SessionQuery};
+use lb_api::{BusySessions, OpenWork, SessionQuery};
 use lb_checks::probe::sessions::SessionAsker;
 use lb_config::{SessionState, find_listeners};
 use lb_engine::sessions::{CloseRule, Silence};
@@ -12,6 +12,14 @@ use lb_kernel::flows::{Connection, ConnectionFilter, ConnectionState};
 
 use crate::agent::run::MainLoop;
 use crate::operator::admin::{QueryError, Reply};
+
+/// What is needed to find the open work of one target.
+struct TargetSessions {
+    rule: Option<CloseRule>,
+    asker: Option<Arc<SessionAsker>>,
+    /// What is known without an answer of the server.
+    unasked: BusySessions,
+}
 
 impl MainLoop {
     /// Answers in another task.
@@ -23,19 +31,23 @@ impl MainLoop {
         };
         let mut work = OpenWork::default();
         let services = agent.config().services.values();
-        let services = services.filter(|it| listeners.contains(&it.name.without_address()));
-        let addresses = Vec::from_iter(services.map(|service| {
+        let mut addresses = Vec::new();
+        for service in services.filter(|it| listeners.contains(&it.name.without_address())) {
             work.drain_timeout_ms = service.drain_timeout.as_millis() as u64;
             work.paused |= service.pause.is_some();
-            service.listen
-        }));
-        let targets = agent.installed().targets.iter();
-        let targets = targets.filter(|(_, target)| addresses.contains(&target.listen));
-        let targets = BTreeMap::from_iter(targets.map(|(&id, _)| {
+            addresses.push(service.listen);
+        }
+        let installed = agent.installed().targets.iter();
+        let mut targets = BTreeMap::new();
+        for (&id, _) in installed.filter(|(_, target)| addresses.contains(&target.listen)) {
             let rule = agent.close_rule(id, None);
-            let asker = rule.as_ref().and_then(|rule| self.asker(rule));
-            (id, (rule, asker, agent.unasked_sessions(id)))
-        }));
+            let target = TargetSessions {
+                asker: rule.as_ref().and_then(|rule| self.asker(rule)),
+                unasked: agent.unasked_sessions(id),
+                rule,
+            };
+            targets.insert(id, target);
+        }
         let filter = ConnectionFilter {
             targets: Some(targets.keys().copied().collect()),
             ..ConnectionFilter::ALL
@@ -50,11 +62,11 @@ impl MainLoop {
                 }
             };
             connections.retain(|it| it.state.is_open() || it.state == ConnectionState::Replicated);
-            for (id, (rule, asker, unasked)) in targets {
+            for (id, target) in targets {
                 let own = Vec::from_iter(connections.extract_if(.., |it| it.target == id));
                 if !own.is_empty() {
-                    work.sessions.merge(unasked);
-                    add_open_work(&mut work, &own, rule, asker).await;
+                    work.sessions.merge(target.unasked);
+                    add_open_work(&mut work, &own, target.rule, target.asker).await;
                 }
             }
             drop(reply.send(Ok(work)));
