@@ -14,6 +14,8 @@ use crate::parser::value;
 
 pub(super) fn read(mut fields: Fields<'_>) -> Option<Sessions> {
     let written = fields.read_required("type", "type = \"postgresql\"", value::word::<Protocol>);
+    // Without a valid type, the result is `None`, but the other keys are still read for their errors.
+    // Redis stands in for the type, because only Redis allows `states`.
     let protocol = written.as_ref().map_or(Protocol::Redis, |it| *it.get_ref());
     let system = Sessions::system_of(protocol);
     if let (Some(written), None) = (&written, system) {
