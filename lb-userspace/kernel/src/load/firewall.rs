@@ -18,16 +18,17 @@ use super::pinned_maps::{pinned_size, remove_pin};
 
 /// The filter for the listeners of the services.
 pub(crate) const LISTENER_FILTER: &str = "lb_listener";
-/// Notes lookups. It is pinned, because it is needed while no agent holds the ports.
-const NOTING: &str = "lb_lookup";
+/// Marks a SYN in [`TABLE`] when the host looks up a listener for it. While no agent holds the ports,
+/// this mark and the host's RST show that the SYN has passed the firewall. So the program is pinned.
+const MARKING: &str = "lb_lookup";
 /// Refuses the clients that `lb` does not serve. It ends with the agent, as the listeners do, so that
 /// it never refuses the clients of another program.
 const REFUSING: &str = "lb_unserved";
 
 /// The programs that are not attached to NICs.
-pub(super) const PROGRAMS: [&str; 3] = [LISTENER_FILTER, NOTING, REFUSING];
+pub(super) const PROGRAMS: [&str; 3] = [LISTENER_FILTER, MARKING, REFUSING];
 
-/// The pin of the link of [`NOTING`].
+/// The pin of the link of [`MARKING`].
 const PIN: &str = "lookup";
 
 /// The table of the SYNs that the firewall is judging.
@@ -69,7 +70,7 @@ pub(super) fn remove_small_table(pins: &Path, config: &Config) -> Result<(), Ope
 pub(super) fn attach(ebpf: &mut Ebpf, pins: &Path) -> Result<FdLink, OpenError> {
     let (new, pin) = (pins.join(format!("{PIN}-new")), pins.join(PIN));
     remove_pin(&new)?;
-    pin_link(attach_lookup(ebpf, NOTING)?, &new)?;
+    pin_link(attach_lookup(ebpf, MARKING)?, &new)?;
     fs::rename(&new, pin).map_err(OpenError::pin_directory(&new))?;
     attach_lookup(ebpf, REFUSING)
 }
