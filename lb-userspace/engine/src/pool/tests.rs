@@ -1,12 +1,12 @@
-//! Exhaustive test of the leader decision: all short sequences of events in a pool with two servers.
-//! Five events already reach over 300,000 states.
+//! Tests the leader decision in a pool with two servers: all sequences of three events, and long
+//! random sequences. With its memory of claims and defeats, a pool has too many states to visit all.
 //!
 //! Terms are 5, 6 or missing. The pool is new, or it has adopted the leader of a previous agent.
 //! All events happen at the same time, except for the timeout of a server. A check began either
 //! before or after the last watch message of its server. The state excludes values that do not
 //! affect the leader decision, such as details, lag and requested checks.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use Response::{
@@ -234,26 +234,61 @@ fn has_watch_message(pool: &Pool, number: u8) -> bool {
         .is_some()
 }
 
-#[test]
-fn every_sequence_of_three_events() {
-    explore(3);
+/// An event of the server with this number.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Silence(u8),
+    Report(u8, Response, Source),
 }
 
-mod endurance {
-    mod extended {
-        #[test]
-        #[ignore = "takes long: cargo xtask test endurance"]
-        fn every_sequence_of_five_events() {
-            let states = crate::pool::tests::explore(5);
-            assert!(states > 2000, "{states} states");
+/// Returns the events that can happen next.
+fn possible_steps(pool: &Pool) -> Vec<Step> {
+    let mut steps = Vec::from(SERVERS.map(Step::Silence));
+    for number in SERVERS {
+        for source in [Source::Check, Source::OutdatedCheck, Source::WatchMessage] {
+            if source != Source::OutdatedCheck || has_watch_message(pool, number) {
+                steps.extend(RESPONSES.map(|response| Step::Report(number, response, source)));
+            }
         }
+    }
+    steps
+}
+
+/// Returns an error if the silence of a server violates an invariant.
+fn check_silence(before: &Pool, after: &Pool) -> Result<(), &'static str> {
+    // Without a result of its first check, an adopted leader loses against another claim.
+    let mut answers = before.members.iter().map(|member| member.answer.as_ref());
+    let has_conflict = answers.all(|it| it.is_some_and(|it| it.report.role == Role::Leader));
+    if !check_state(after) {
+        Err("the leader is UP and has the best claim")
+    } else if leader(before).is_some() && leader(after).is_none() && !has_conflict {
+        Err("silence alone removes no leader")
+    } else {
+        Ok(())
     }
 }
 
-/// Tries each event in each state that fewer than `depth` events can reach. Returns the number of
-/// states that it has found.
-fn explore(depth: usize) -> usize {
-    let now = Instant::now();
+/// Returns the pool after `step`. Panics if the step violates an invariant.
+fn take_step(before: &Pool, now: Instant, step: Step) -> Pool {
+    let (result, pool) = match step {
+        Step::Silence(number) => {
+            let pool = after_silence(before, now, number);
+            (check_silence(before, &pool), pool)
+        }
+        Step::Report(number, response, source) => {
+            let pool = after(before, now, number, response, source);
+            (check_step(before, number, response, source, &pool), pool)
+        }
+    };
+    if let Err(message) = result {
+        let (before, after) = (state_key(before), state_key(&pool));
+        panic!("{message}: {before} and then {step:?} makes {after}");
+    }
+    pool
+}
+
+/// Returns a new pool, and a pool that has adopted a leader.
+fn initial_pools(now: Instant) -> [Pool; 2] {
     let mut config = pool();
     config.servers.truncate(SERVERS.len());
     let start = Pool::new(&config, now);
@@ -261,61 +296,52 @@ fn explore(depth: usize) -> usize {
     adopted.adopt(server_address(1), Role::Leader, None);
     adopted.adopt(server_address(2), Role::Replica, None);
     adopted.update_leader(now, None, &mut Vec::new());
-    let mut known_states = BTreeSet::from([state_key(&start), state_key(&adopted)]);
-    let mut queue = VecDeque::from([(start, 1), (adopted, 1)]);
+    [start, adopted]
+}
+
+#[test]
+fn every_sequence_of_three_events() {
+    let now = Instant::now();
+    let mut pools = Vec::from(initial_pools(now));
+    let mut known_states = BTreeSet::from_iter(pools.iter().map(state_key));
     let mut leaders = BTreeSet::new();
-    while let Some((before, events)) = queue.pop_front() {
-        for number in SERVERS {
-            let pool = after_silence(&before, now, number);
-            let message = || {
-                format!(
-                    "{} and a timeout of n{number}: {}",
-                    state_key(&before),
-                    state_key(&pool)
-                )
-            };
-            assert!(check_state(&pool), "{}", message());
-            // Without a result of its first check, an adopted leader loses against another claim.
-            let has_conflict = before.members.iter().all(|member| {
-                member
-                    .answer
-                    .as_ref()
-                    .is_some_and(|answer| answer.report.role == Role::Leader)
-            });
-            assert!(
-                leader(&pool).is_some() || leader(&before).is_none() || has_conflict,
-                "{}",
-                message()
-            );
-            if known_states.insert(state_key(&pool)) && events < depth {
-                queue.push_back((pool, events + 1));
-            }
-        }
-        for (number, response) in SERVERS
-            .into_iter()
-            .flat_map(|n| RESPONSES.map(|response| (n, response)))
-        {
-            for source in [Source::Check, Source::OutdatedCheck, Source::WatchMessage] {
-                if source == Source::OutdatedCheck && !has_watch_message(&before, number) {
-                    continue;
-                }
-                let pool = after(&before, now, number, response, source);
-                if let Err(message) = check_step(&before, number, response, source, &pool) {
-                    panic!(
-                        "{message}: {} and then {source:?} of n{number}: {response:?} makes {}",
-                        state_key(&before),
-                        state_key(&pool)
-                    );
-                }
+    for _ in 0..3 {
+        for before in std::mem::take(&mut pools) {
+            for step in possible_steps(&before) {
+                let pool = take_step(&before, now, step);
                 leaders.insert((leader(&pool), pool.highest_term()));
-                if known_states.insert(state_key(&pool)) && events < depth {
-                    queue.push_back((pool, events + 1));
-                }
+                pools.extend(known_states.insert(state_key(&pool)).then_some(pool));
             }
         }
     }
     // All combinations have occurred: n1, n2 or no server as the leader, with term 5, term 6 or no
     // term.
     assert_eq!(leaders.len(), 3 * 3, "{leaders:?}");
-    known_states.len()
+}
+
+mod endurance {
+    mod extended {
+        use proptest::prelude::*;
+        use proptest::sample::Index;
+        use proptest::test_runner::RngSeed;
+
+        use crate::pool::tests::{initial_pools, possible_steps, take_step};
+
+        proptest! {
+            #![proptest_config(ProptestConfig {
+                rng_seed: RngSeed::Fixed(1),
+                ..ProptestConfig::with_cases(10_000)
+            })]
+            #[test]
+            #[ignore = "takes long: cargo xtask test endurance"]
+            fn random_sequences_of_thirty_events(choices in any::<[Index; 30]>()) {
+                let now = std::time::Instant::now();
+                for mut pool in initial_pools(now) {
+                    for choice in choices {
+                        pool = take_step(&pool, now, *choice.get(&possible_steps(&pool)));
+                    }
+                }
+            }
+        }
+    }
 }
