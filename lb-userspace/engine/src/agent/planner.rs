@@ -142,7 +142,7 @@ impl Planner {
         let mut installed_services = installed.services.keys();
         let has_removed_service =
             installed_services.any(|listen| services.name_at(listen).is_none());
-        if specs.is_empty() & unused.is_empty() && !has_removed_service {
+        if specs.is_empty() && unused.is_empty() && !has_removed_service {
             return TableChange::default();
         }
         let records = services.records().iter();

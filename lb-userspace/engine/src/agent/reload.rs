@@ -31,7 +31,7 @@ impl Agent {
         self.lookups.configure(&self.config, now);
         self.paths.configure(&self.config);
         self.services.configure(&self.config, &self.installed);
-        // This comes last, because it reads the new services. The four calls above it have no order.
+        // This comes last, because it reads the new services.
         self.planner.configure(&self.config, &self.services);
         actions
     }
