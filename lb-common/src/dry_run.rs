@@ -442,7 +442,12 @@ impl<A: Address, T: Tables<A>> Tables<A> for DryTables<'_, A, T> {
     }
 
     #[inline(always)]
-    fn exceeded_shared_limit(&self, _: &FlowKey<A>, _: TargetId) -> Option<Reason> {
+    fn exceeded_shared_limit(
+        &self,
+        _: &FlowKey<A>,
+        _: TargetId,
+        _: Option<&Service>,
+    ) -> Option<Reason> {
         // Only a connection that was counted can exceed a limit.
         None
     }

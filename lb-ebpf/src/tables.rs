@@ -544,15 +544,24 @@ impl<A: AddressFamily> Tables<A> for Maps {
     }
 
     #[inline(always)]
-    fn is_reply_key_taken(&self, key: &FlowKey<A>) -> bool {
+    fn prefetch(&self, key: &FlowKey<A>) {
         if !admission::is_admission() {
             flows::prefetch(key);
         }
-        self.has_flow(key)
     }
 
     #[inline(never)]
-    fn exceeded_shared_limit(&self, key: &FlowKey<A>, id: TargetId) -> Option<Reason> {
+    fn exceeded_shared_limit(
+        &self,
+        key: &FlowKey<A>,
+        id: TargetId,
+        service: Option<&Service>,
+    ) -> Option<Reason> {
+        // The global function takes no pointers, and has to search the hash map SERVICES again.
+        let (service, target) = (service?, Selection::<A>::target(self, id)?);
+        if service.connections_max | service.source_connections_max | target.connections_max == 0 {
+            return None;
+        }
         match A::exceeded_shared_limit(A::key_with_number(key, id.0)) {
             u32::MAX => None,
             number if number == Reason::ServiceFull as u32 => Some(Reason::ServiceFull),
@@ -644,9 +653,6 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn is_new_key(&self, key: &FlowKey<A>, pair_key: Option<&FlowKey<A>>) -> bool {
-        if pair_key.is_some() {
-            report::queue::prefetch_syn(key.source_port);
-        }
         !flows::has_older_tables() && flows::may_exist(key, pair_key) == Some(false)
     }
 

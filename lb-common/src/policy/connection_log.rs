@@ -156,7 +156,7 @@ fn update_record<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext<A
     }
     if context.verdict.reason == Reason::Established {
         let now = tables.now_us();
-        let handshake_us = (now as u32).wrapping_sub(context.half_open.syn_time_us);
+        let handshake_us = context.half_open.age_us(now);
         let record = ConnectionRecord {
             opened_us: now.wrapping_sub(handshake_us as u64),
             client_first_sequence: segment.sequence,
@@ -298,8 +298,7 @@ fn log_failed_connection<A: Address, T: Tables<A>>(tables: &T, context: &PacketC
         (log_entry.source, log_entry.source_port) = (key.source.mapped(), key.source_port);
         log_entry.opened_us = log_entry.ended_us;
         if !is_syn {
-            let elapsed_us =
-                (log_entry.ended_us as u32).wrapping_sub(context.half_open.syn_time_us);
+            let elapsed_us = context.half_open.age_us(log_entry.ended_us);
             log_entry.opened_us = log_entry.ended_us.wrapping_sub(elapsed_us as u64);
         }
         tables.log(log_entry);

@@ -88,6 +88,8 @@ pub struct Admission {
     pub(crate) options: Options,
     /// Nonzero if the service sends later connections of the client to the same target.
     pub(crate) has_affinity: u8,
+    /// Nonzero if the service selects its targets by their handshake times.
+    pub(crate) is_timed: u32,
 }
 
 impl<A: Address> Default for PacketContext<A> {
@@ -243,7 +245,11 @@ pub fn prepare_rewrite<A: Address, T: Tables<A>>(
         }
         let for_options = match context.options_length {
             0 => 0,
-            length if context.options.are_those_of_linux(length) => MAY_EXCEED_MSS,
+            length if context.options.are_those_of_linux(length) => {
+                let is_too_large =
+                    context.options.mss_of_linux() > mtu::mss_max(tables, context, &target);
+                MAY_EXCEED_MSS * u32::from(is_too_large)
+            }
             _ => MAY_EXCEED_MSS | MAY_BE_MULTIPATH,
         };
         return match tables.sends_headers() && send_proxy::may_have_header(context, &target) {

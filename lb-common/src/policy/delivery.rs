@@ -128,6 +128,7 @@ pub fn admit_delivered<A: Address, T: Tables<A>>(
         service: service.id,
         options,
         has_affinity: 0,
+        is_timed: 0,
     };
     admit::set_admission(tables, context, admission);
     true

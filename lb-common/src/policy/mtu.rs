@@ -62,29 +62,40 @@ pub(crate) fn is_too_big<A: Address, T: Tables<A>>(
     true
 }
 
-/// Reduces the MSS option of a SYN or SYN+ACK that is forwarded, so that segments fit the balancer's
-/// links to the client and to the server. Returns false if the option stays unchanged.
+/// Returns the largest segment that fits the balancer's links to the client and to the server.
 #[inline(always)]
-pub fn clamp_mss<A: Address, T: Tables<A>>(tables: &T, context: &mut PacketContext<A>) -> bool {
+pub(crate) fn mss_max<A: Address, T: Tables<A>>(
+    tables: &T,
+    context: &PacketContext<A>,
+    target: &Target<A>,
+) -> u16 {
     let flow = &context.half_open.flow;
-    let Some(target) = tables.target(flow.target()) else {
-        return false;
-    };
     let client_nic = match flow.direction() {
         Direction::Forward => context.return_hop.ifindex,
         Direction::Reply => flow.hop.ifindex,
     };
     let to_server = match target.mode() {
         Mode::Nat | Mode::Dsr => target.mtu,
-        Mode::Ipip => Tunnel::to(&target).inner_mtu(),
+        Mode::Ipip => Tunnel::to(target).inner_mtu(),
         Mode::Local => 0,
     };
     // The subtraction turns 0, an unknown MTU, into the largest number.
     let to_client = tables.link_mtu(client_nic).narrowest_route;
     let mtu = u32::from(to_server.wrapping_sub(1).min(to_client.wrapping_sub(1))) + 1;
-    let mss = mtu.max(MTU_MIN) - Headers::<A::Header>::LENGTH as u32;
+    (mtu.max(MTU_MIN) - Headers::<A::Header>::LENGTH as u32) as u16
+}
+
+/// Reduces the MSS option of a SYN or SYN+ACK that is forwarded, so that segments fit the balancer's
+/// links. Returns false if the option stays unchanged.
+#[inline(always)]
+pub fn clamp_mss<A: Address, T: Tables<A>>(tables: &T, context: &mut PacketContext<A>) -> bool {
+    let flow = &context.half_open.flow;
+    let Some(target) = tables.target(flow.target()) else {
+        return false;
+    };
+    let mss = mss_max(tables, context, &target);
     let length = context.options_length as usize;
-    let Some(delta) = context.options.limit_mss(length, mss as u16) else {
+    let Some(delta) = context.options.limit_mss(length, mss) else {
         return false;
     };
     context.rewrite.port_delta = checksum::plus(context.rewrite.port_delta, delta);

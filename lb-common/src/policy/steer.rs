@@ -406,6 +406,10 @@ fn established_verdict<A: Address, T: Tables<A>>(
     context: &mut PacketContext<A>,
 ) -> Option<Verdict> {
     let segment = &context.segment;
+    // A SYN+ACK is nearly always found in PENDING, which is searched next.
+    if segment.flags.intersects(Flags::SYN) {
+        tables.prefetch(&segment.key);
+    }
     let entry = tables.flow(&segment.key)?;
     // The copy is in the context, because the kernel's stack is too small for it.
     context.half_open.flow = entry.get();

@@ -411,6 +411,7 @@ pub struct HalfOpenFlow<A> {
     /// has already tried, as [`PackedServers`](crate::tables::tried::PackedServers).
     pub server_sequence: u32,
     /// Arrival time of the SYN, in microseconds since the host started. Wraps after 71 minutes.
+    /// It is 0 if neither the algorithm nor the connection log needs it.
     pub syn_time_us: u32,
     /// In a reply flow, this records whether the server has answered or refused. Both flows also
     /// store the [pending header](crate::tables::pending_header) here.
@@ -418,6 +419,15 @@ pub struct HalfOpenFlow<A> {
 }
 
 impl<A: Address> HalfOpenFlow<A> {
+    /// Returns the microseconds since the SYN, or 0 if its time was not stored.
+    #[inline(always)]
+    pub const fn age_us(&self, now_us: u64) -> u32 {
+        match self.syn_time_us {
+            0 => 0,
+            syn => (now_us as u32).wrapping_sub(syn),
+        }
+    }
+
     /// Returns true for a reply flow whose source port must not go to another client yet, because the
     /// server has not reacted to the SYN. The server's firewall may still track that SYN, and would
     /// drop the packets of a connection with other sequence numbers. `key` is the key of this flow.

@@ -213,12 +213,9 @@ pub trait Tables<A: Address>: SharedTables + Selection<A> {
     fn has_flow(&self, key: &FlowKey<A>) -> bool {
         self.flow(key).is_some()
     }
-    /// Like [`Self::has_flow`], for a key that is otherwise added to PENDING next. Its bucket there
-    /// is prefetched.
+    /// Starts to read the buckets of `key` in FLOWS and PENDING, so that their cache misses overlap.
     #[inline(always)]
-    fn is_reply_key_taken(&self, key: &FlowKey<A>) -> bool {
-        self.has_flow(key)
-    }
+    fn prefetch(&self, _key: &FlowKey<A>) {}
     /// Sets the marks for a FIN in FLOWS: see
     /// [`mark_fin`](crate::policy::connection_count::mark_fin). This is a method so that the kernel
     /// program can call a BPF global function, which the verifier checks only once.
@@ -227,10 +224,12 @@ pub trait Tables<A: Address>: SharedTables + Selection<A> {
     fn exceeded_shared_limit(
         &self,
         key: &FlowKey<A>,
-        id: target::TargetId,
+        id: TargetId,
+        service: Option<&service::Service>,
     ) -> Option<verdict::Reason> {
-        siblings::exceeded_limit_of_flow(self, key, id)
+        siblings::exceeded_limit(self, service?, (id, &*self.target(id)?), key.source)
     }
+
     /// Adds an entry to FLOWS, with its first [acknowledgment number](FlowEntry::set_acknowledgment).
     fn insert_flow(&self, key: &FlowKey<A>, flow: &Flow<A>, acknowledgment: u32) -> Inserted;
     /// Removes an entry from FLOWS; no-op if it does not exist.

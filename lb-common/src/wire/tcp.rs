@@ -227,6 +227,12 @@ impl TcpOptions {
         opaque(difference) == 0
     }
 
+    /// Returns the MSS of options that [are those of Linux](Self::are_those_of_linux).
+    #[inline(always)]
+    pub fn mss_of_linux(&self) -> u16 {
+        u32::from_be(load_word::<20, _>(self)) as u16
+    }
+
     /// Returns the offset of the first option of this `kind`. There are `length` bytes of options.
     #[inline(always)]
     pub fn find(&self, length: usize, kind: u8) -> Option<usize> {

@@ -344,16 +344,21 @@ fn the_limit_of_a_source_is_checked_again_at_the_end_of_the_handshake() {
 }
 
 #[test]
-fn the_handshake_time_is_measured_once() {
-    let mut model = with_one_target_in_all_slots(Setup::default());
-    model.apply(&Event::Wait(10_000));
-    let _ = send_from_client(&mut model, 0, Flags::SYN);
-    model.apply(&Event::Wait(250));
-    model.apply(&SYN_ACK);
-    model.apply(&Event::Wait(9000));
-    model.apply(&SYN_ACK);
-    let load = model.tables.loads.borrow()[&TargetId(1)];
-    assert_eq!(load.handshake_time_us, 250);
+fn the_handshake_time_is_measured_once_and_only_if_the_algorithm_uses_it() {
+    for (algorithm, time_us) in [(Algorithm::LeastLatency, 250), (Algorithm::Maglev, 0)] {
+        let mut model = with_one_target_in_all_slots(Setup {
+            algorithm,
+            ..Setup::default()
+        });
+        model.apply(&Event::Wait(10_000));
+        let _ = send_from_client(&mut model, 0, Flags::SYN);
+        model.apply(&Event::Wait(250));
+        model.apply(&SYN_ACK);
+        model.apply(&Event::Wait(9000));
+        model.apply(&SYN_ACK);
+        let load = model.tables.loads.borrow().get(&TargetId(1)).copied();
+        assert_eq!(load.unwrap_or_default().handshake_time_us, time_us);
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use lb_common::policy::context::PacketContext;
 use lb_common::tables::Selection;
 use lb_common::tables::event::Urgency;
 use lb_common::tables::flow::FlowKey;
-use lb_common::tables::queue::{QueuedFrame, recent_syn_index};
+use lb_common::tables::queue::{QueuedFrame, RecentSyns, recent_syn_index};
 use lb_common::wire::addr::{Ipv6, Port};
 
 use super::{mapped, spend_budget};
@@ -41,15 +41,21 @@ pub fn store_syn<A>(packet: &impl Hook, context: &PacketContext<A>) -> Option<()
     copy(packet, context, syns.copies.get_mut(position)?)
 }
 
-/// Starts to read the copy that [`store_syn`] replaces for a client with this `port`.
+/// Returns the copies for a client with this `port`, without reading them.
 #[inline(always)]
-pub fn prefetch_syn(port: Port) {
-    if let Some(element) = RECENT_SYNS.get_ptr(recent_syn_index(port)) {
-        // SAFETY: the element belongs to this CPU, and exists as long as the map.
-        let syns = unsafe { &*element };
-        if let Some(oldest) = syns.copies.get(syns.next_position()) {
-            // SAFETY: the pointer comes from a reference.
-            unsafe { (&raw const oldest.length).read_volatile() };
+pub fn recent_syns(port: Port) -> Option<&'static RecentSyns> {
+    RECENT_SYNS.get(recent_syn_index(port))
+}
+
+/// Starts to read the copy that [`store_syn`] replaces next.
+#[inline(always)]
+pub fn prefetch_syn(syns: &RecentSyns) {
+    if let Some(oldest) = syns.copies.get(syns.next_position()) {
+        // SAFETY: the pointers come from references.
+        unsafe {
+            (&raw const oldest.length).read_volatile();
+            // A SYN reaches into the next cache line.
+            (&raw const oldest.words[12]).read_volatile();
         }
     }
 }
