@@ -50,6 +50,9 @@ impl Pool {
             .get(name)
             .filter(|word| word.is_member && word.defeat().is_none())?;
         let counts = match word.claim.role {
+            // Sentinels replace a primary within seconds, and it returns writable. They are heard with the
+            // same login, so nothing would contradict it.
+            Role::Leader if self.record.primary_name.is_some() => false,
             Role::Leader => self.record.leader.as_ref() == Some(name),
             Role::Replica => true,
             Role::Unknown => !self.has_roles() && word.claim.cluster.is_some(),

@@ -6,7 +6,7 @@ use crate::Outcome;
 const REJECTIONS: [Outcome; 2] = [Outcome::LoginRejected, Outcome::TooManyConnections];
 
 impl TestAgent {
-    fn reject(&mut self, number: u8, outcome: Outcome) -> Vec<Action> {
+    pub(super) fn reject(&mut self, number: u8, outcome: Outcome) -> Vec<Action> {
         let mut event = checked(self.now, number, NotChecked);
         if let Event::Checked { report, .. } = &mut event {
             report.outcome = outcome;

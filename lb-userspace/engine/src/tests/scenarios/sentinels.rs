@@ -385,3 +385,19 @@ fn a_first_start_beside_the_old_primary_follows_the_primary_that_its_sentinels_n
     }
     assert_eq!(test_agent.writer(), Some(2));
 }
+
+#[test]
+fn a_primary_of_sentinels_that_returns_with_a_rejected_login_gets_no_writes() {
+    let mut test = agent_with_optional_sentinels();
+    for number in 1..=3 {
+        test.handle(sentinel_event(number, 1, 5));
+    }
+    test.check_later(1, Leader(None));
+    for number in 1..=3 {
+        test.reject(number, crate::Outcome::LoginRejected);
+    }
+    assert_eq!(test.writer(), Some(1));
+    test.fail(1, Refused);
+    test.reject(1, crate::Outcome::LoginRejected);
+    assert_eq!(test.writer(), None);
+}
