@@ -182,12 +182,16 @@ impl Facts<'_> {
     fn rank(&self, index: usize) -> Rank {
         let (voice, is_paired) = (&self.servers[index], self.partner(index).is_some());
         let is_last_cluster = self.cluster(index) == self.record.cluster.as_ref();
+        let mut claimants = self.claimants.iter();
+        let feeds_leader =
+            claimants.any(|&it| self.leads_with_source(it) && self.source(it) == Some(index));
         Rank {
             is_voted: self.voted == Some(index),
-            // Replicas may follow either server of a pair.
+            // Replicas may follow either server of a pair, also while the passive one is being repaired.
             is_backed: self.is_backed(index)
                 && !self.is_newcomer(index)
                 && !is_paired
+                && !feeds_leader
                 && !self.is_built_beside(index),
             has_writes: (voice.has_writes_since).map(|at| Reverse((at, voice.address))),
             is_regular: !voice.is_backup,

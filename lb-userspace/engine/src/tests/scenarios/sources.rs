@@ -155,6 +155,13 @@ const PAIR: [(u8, Says); 3] = [(1, Writable(2)), (2, Writable(1)), (3, Gone)];
 fn only_its_own_answer_makes_the_leader_a_replica() {
     let repair = [(2, Stopped(1)), (2, Primary), (1, Writable(2))];
     assert_eq!(writer_after(&[PAIR, repair].concat()), Some(1));
+    let with_replica = [
+        &PAIR[..2],
+        &[(3, ReadOnly(2))],
+        &repair,
+        &[(3, ReadOnly(2)), (2, Primary)],
+    ];
+    assert_eq!(writer_after(&with_replica.concat()), Some(1));
     let healthy = [(1, Primary), (2, Writable(1)), (3, Gone)];
     for switchover in [
         [(1, Writable(2)), (2, Primary)],
