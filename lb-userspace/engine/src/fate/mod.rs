@@ -128,6 +128,7 @@ impl Fate {
             DrainPolicy::Move { grace, drain } => (grace.as_secs(), drain.map(|it| it.as_secs())),
         };
         match (self.closing, drain) {
+            (Closing::AllButWork, _) if grace == 0 => "end, except for running work".to_owned(),
             (Closing::AllButWork, _) => format!("end after {grace} s, except for running work"),
             (_, Some(0)) => format!("are reset after {grace} s"),
             (_, Some(drain)) => {
@@ -209,7 +210,12 @@ fn apply(row: Row, service: &Service, it: &Situation) -> impl Iterator<Item = Fa
             (Row::Lags, Some(Flaw::Disconnected)) if on_change == Keep => stay,
             (Row::Lags, Some(Flaw::Disconnected)) => stale(MoveIdle),
             (Row::Unsuited, Some(Flaw::Demoted)) if on_change == Move && it.has_successor => {
-                spare_work(GRACE_TIME)
+                // Writes to two nodes conflict. The grace time is only for work that cannot be seen.
+                spare_work(if it.reports_work {
+                    Duration::ZERO
+                } else {
+                    GRACE_TIME
+                })
             }
             (Row::Unsuited, Some(Flaw::Demoted | Flaw::Rank)) => by(on_change),
             (Row::Drained, _) => Fate::new(row, DrainPolicy::Drain(it.deadline?)),

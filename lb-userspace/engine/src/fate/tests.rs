@@ -113,3 +113,22 @@ fn settings_replace_their_rows_and_the_stricter_one_wins() {
         }
     }
 }
+
+#[test]
+fn the_writers_of_a_demoted_node_leave_at_once_if_it_reports_its_work() {
+    let writers = Service {
+        on_change: ConnectionAction::Move,
+        ..readers()
+    };
+    for (reports_work, fate) in [
+        (true, "end, except for running work"),
+        (false, "are reset after 20 s"),
+    ] {
+        let it = Situation {
+            flaw: Some(Flaw::Demoted),
+            reports_work,
+            ..situation(Row::Other)
+        };
+        assert_eq!(decide(&writers, &it).describe(), fate);
+    }
+}
