@@ -71,7 +71,9 @@ impl AddressFilter {
     /// Adds a SNAT address and its ports.
     pub fn add_snat<A: Address>(&mut self, snat: &Snat<A>) {
         self.add_address(snat.address);
-        for offset in 0..snat.port_count {
+        // One port of each block is enough, and the last block can be incomplete.
+        let last = snat.port_count.checked_sub(1);
+        for offset in (0..snat.port_count).step_by(1 << 10).chain(last) {
             let block = Self::port_block(snat.first_port.saturating_add(offset));
             self.set(Self::hashed_bit(snat.address, block));
         }

@@ -499,6 +499,7 @@ impl Agent {
             invariants::assert_steps(&self.installed, &ops);
             let installed = Arc::make_mut(&mut self.installed);
             let draining = Arc::make_mut(&mut self.draining);
+            let changes_ids = ops.iter().any(|op| installed.changes_ids(op));
             for op in &ops {
                 match op {
                     Op::SetTarget { id, .. } => draining.add(*id),
@@ -512,7 +513,9 @@ impl Agent {
             }
             invariants::assert_slots(&self.installed, &ops);
             invariants::assert_write_services(self);
-            self.services.update_records(&self.config, &self.installed);
+            if changes_ids {
+                self.services.update_records(&self.config, &self.installed);
+            }
             actions.insert(0, Action::Apply(ops));
         }
         actions.extend(self.services.update_states(now, &self.config));

@@ -17,7 +17,7 @@ use crate::tables::installed::KernelTables;
 const TABLE_WORK_PER_PLAN: usize = 32;
 /// A plan also takes time for every unchanged service. So it may spend at least one unit for this many
 /// services, which limits the number of plans.
-const SERVICES_PER_WORK: usize = 16;
+const SERVICES_PER_WORK: usize = 8;
 /// The work to compute a slot table, which takes about a millisecond. If the previous service in
 /// the plan needs an equal table, that table is copied instead, which costs one unit.
 const NEW_TABLE_WORK: usize = 4;

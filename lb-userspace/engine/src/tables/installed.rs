@@ -317,4 +317,14 @@ impl KernelTables {
             }
         }
     }
+
+    /// Returns true if `op` adds or removes a service or a target.
+    #[must_use]
+    pub fn changes_ids(&self, op: &Op) -> bool {
+        match op {
+            Op::SetTarget { id, .. } => !self.targets.contains_key(id),
+            Op::SetService { listen, .. } => !self.services.contains_key(listen),
+            _ => matches!(op, Op::ClearTarget { .. } | Op::RemoveService { .. }),
+        }
+    }
 }

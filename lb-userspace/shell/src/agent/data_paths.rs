@@ -318,14 +318,8 @@ impl DataPaths {
         let causes = reset_targets.clone().map(|id| (id, agent.reset_cause(id)));
         self.connection_log.record_reset_causes(causes);
         let moved = self.proxy.prepare_plan(plan);
-        let changes_ids = self.reader.proxy.policy().with_installed(|old| {
-            plan.iter().any(|op| match op {
-                Op::SetTarget { id, .. } => !old.targets.contains_key(id),
-                Op::SetService { listen, .. } => !old.services.contains_key(listen),
-                _ => matches!(op, Op::ClearTarget { .. }),
-            })
-        });
-        if changes_ids {
+        let policy = self.reader.proxy.policy();
+        if policy.with_installed(|old| plan.iter().any(|op| old.changes_ids(op))) {
             self.link_siblings(agent)?;
         }
         if let Some(kernel) = &mut self.kernel {
