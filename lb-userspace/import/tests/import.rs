@@ -552,6 +552,19 @@ fn haproxy_disabled_backends_get_no_connections() {
 }
 
 #[test]
+fn haproxy_disabled_servers_decide_no_setting_of_their_pool() {
+    let (_, output) = import_text(
+        "listen a\n bind 10.0.0.100:80\n server old 10.0.0.1:80 disabled\n\
+         server slot 127.0.0.1:80 disabled\n server new 10.0.0.2:80 check send-proxy\n",
+    );
+    assert!(
+        output.contains("send_proxy = ") && output.contains("disabled = true"),
+        "{output}"
+    );
+    assert!(!output.contains("mode = "), "{output}");
+}
+
+#[test]
 fn haproxy_http_rules_can_allow_clients() {
     let rules = "mode http\n http-request allow if { src 10.0.0.0/8 }\n http-request deny";
     let (_, output) = import_text(&frontend_and_backend(rules, "mode http"));

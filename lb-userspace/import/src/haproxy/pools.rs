@@ -13,7 +13,7 @@ use super::server::{Port, Server, ServerOptions};
 use crate::address::ServerAddresses;
 use crate::mapping::{default_number, default_time};
 use crate::merge::merge_role_queries;
-use crate::model::{self, Check, CheckRequest, Notes, Pool, Role, ServerAddress};
+use crate::model::{self, Check, CheckRequest, Host, Notes, Pool, Role, ServerAddress};
 use crate::names::Names;
 use crate::{leader_checks, systems};
 
@@ -70,7 +70,9 @@ pub(super) fn build_pool(proxy: &Proxy, name: String, listen: u16, notes: &mut N
     let own_threshold = |server: Option<u32>, pool: Option<u32>, default| {
         (server != pool).then_some(server.unwrap_or(default))
     };
-    for ((server, address), name) in usable_servers.into_iter().zip(names) {
+    let mut servers = Vec::from_iter(usable_servers.into_iter().zip(names));
+    servers.sort_by_key(|((server, _), _)| server.line);
+    for ((server, address), name) in servers {
         let options = &server.options;
         if has_checks && !options.check && pool.check.request != CheckRequest::CONNECT {
             let reason = "HAProxy does not check this server. `lb` checks it like the others of its pool, and only uses it while it passes that check";
@@ -129,7 +131,8 @@ fn set_send_proxy(
     }
 }
 
-/// Returns the servers that `lb` can use, with their addresses.
+/// Returns the servers that `lb` can use, with their addresses. Those in use come first, because the
+/// first server decides the settings that a pool has only once.
 fn find_usable_servers<'a>(
     proxy: &'a Proxy,
     listen: u16,
@@ -140,7 +143,18 @@ fn find_usable_servers<'a>(
     // A placeholder must not take the address of a server that is in use.
     let mut servers = Vec::from_iter(&proxy.servers);
     servers.sort_by_key(|server| server.options.is_parked());
+    let is_local = |server: &Server| matches!(server.host, Host::Address(ip) if ip.is_loopback());
+    let is_remote = !servers
+        .iter()
+        .any(|it| is_local(it) && !it.options.is_parked())
+        && !servers.iter().all(|it| is_local(it));
     for server in servers {
+        if is_remote && is_local(server) {
+            let reason =
+                "this unused server is left out, because its loopback address would need the proxy";
+            notes.warn_minor(server.line, server.summary.clone(), reason);
+            continue;
+        }
         let address = ServerAddress {
             host: server.host.clone(),
             port: server.port.for_listener(listen).unwrap_or_default(),
@@ -153,7 +167,6 @@ fn find_usable_servers<'a>(
             Err(why) => notes.warn(server.line, server.summary.clone(), why),
         }
     }
-    usable_servers.sort_by_key(|(server, _)| server.line);
     usable_servers
 }
 
