@@ -313,7 +313,9 @@ impl CheckReport {
     }
 
     fn only_denies_leading(&self) -> bool {
-        self.http_status == Some(503) && self.role.as_ref().is_some_and(|report| report.may_follow)
+        // The followers of orchestrator answer 404, and those of Vault 429 or 473.
+        matches!(self.http_status, Some(404 | 429 | 473 | 503))
+            && self.role.as_ref().is_some_and(|report| report.may_follow)
     }
 
     /// Returns true if the port for clients has refused the connection.

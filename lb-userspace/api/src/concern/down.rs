@@ -52,7 +52,8 @@ fn failures(pool: &PoolStatus) -> Vec<Failure<'_>> {
 
 impl Failure<'_> {
     /// Returns how to fix the servers.
-    fn fix(&self, advice: &lb_config::Advice) -> String {
+    fn fix(&self, pool: &PoolStatus) -> String {
+        let advice = &pool.advice;
         let [(server, check), other_servers @ ..] = &self.servers[..] else {
             return String::new();
         };
@@ -88,7 +89,8 @@ impl Failure<'_> {
                 "Connections to {address} fail in the network: check the routes and the firewalls."
             );
         }
-        if check.http_status == Some(404) {
+        let is_follower = check.cause == Some(CheckCause::NotLeader) && pool.leader.is_some();
+        if check.http_status == Some(404) && !is_follower {
             let fix = advice
                 .unknown_path
                 .as_deref()
@@ -126,7 +128,7 @@ pub(super) fn main_fix(pool: &PoolStatus) -> String {
     let main = failures.min_by_key(|failure| Reverse(failure.servers.len()));
     main.map_or_else(
         || "`lb explain SERVER` shows the reason for each server.".to_owned(),
-        |failure| failure.fix(&pool.advice),
+        |failure| failure.fix(pool),
     )
 }
 
@@ -178,7 +180,7 @@ pub(super) fn down_servers(pool: &PoolStatus, leaders: &BTreeSet<SocketAddr>) ->
             ([(_, check), ..], _) => format!("{names} are DOWN: {}{first}.", check.code),
             ([], _) => String::new(),
         };
-        important_concern(summary, failure.fix(&pool.advice))
+        important_concern(summary, failure.fix(pool))
     });
     concerns.collect()
 }

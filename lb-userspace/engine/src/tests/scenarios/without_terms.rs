@@ -119,3 +119,19 @@ fn a_term_that_is_never_found_is_reported() {
         assert_eq!(test.problem(), None);
     }
 }
+
+#[test]
+fn followers_that_only_fail_the_leaders_path_are_no_trouble() {
+    for (status, is_trouble) in [(404, false), (429, false), (503, false), (500, true)] {
+        let mut test = start(|_| ());
+        expect(&mut test, &[([LEADS, NotLeader, NotLeader], 2, Some(1))]);
+        for number in [2, 3] {
+            test.answer(number, NotLeader, |it| it.http_status = Some(status));
+        }
+        assert_eq!(
+            test.agent.status(test.now).headline().is_some(),
+            is_trouble,
+            "{status}"
+        );
+    }
+}
