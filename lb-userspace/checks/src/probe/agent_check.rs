@@ -79,8 +79,8 @@ impl AgentCheck {
         let line = timeout_at(deadline, self.read_line());
         let line = line
             .await
-            .map_err(|_| format!("no line from the agent within {:?}", self.timeout))??;
-        parse_line(&self.agent, &line).ok_or_else(|| "the agent sent an empty line".to_owned())
+            .map_err(|_| format!("no line from the responder within {:?}", self.timeout))??;
+        parse_line(&self.agent, &line).ok_or_else(|| "the responder sent an empty line".to_owned())
     }
 
     async fn read_line(&self) -> Result<String, String> {
@@ -90,10 +90,10 @@ impl AgentCheck {
         };
         let stream = self.agent.connect(purpose).await;
         let mut stream =
-            stream.map_err(|error| format!("the agent: {}", explain_error(&error).1))?;
+            stream.map_err(|error| format!("the responder: {}", explain_error(&error).1))?;
         let to_message = |error: std::io::Error| {
             let why = explain_tls_error(&error).unwrap_or_else(|| error.to_string());
-            format!("the agent: {why}")
+            format!("the responder: {why}")
         };
         send_request(&mut stream, &self.send).await;
         let mut line = Vec::new();
@@ -110,11 +110,13 @@ impl AgentCheck {
             }
             // The line may be incomplete: `maxconn:1` may be the start of `maxconn:100`.
             if length == 0 {
-                let why = "the agent's line is incomplete: it has to end with \\n";
+                let why = "the responder's line is incomplete: it has to end with \\n";
                 return Err(why.to_owned());
             }
             if line.len() > LINE_MAX {
-                return Err(format!("the agent's line is longer than {LINE_MAX} bytes"));
+                return Err(format!(
+                    "the responder's line is longer than {LINE_MAX} bytes"
+                ));
             }
         }
     }

@@ -18,8 +18,8 @@ use crate::server::agent_check::AgentReport;
 use crate::server::slow_start::SlowStart;
 
 impl Pool {
-    /// Fast path for a check that repeats the previous result, which is the usual case. If the fast
-    /// path does not apply, returns the report, which the caller must pass to
+    /// Shortcut for a check that repeats the previous result, which is the usual case. If the shortcut
+    /// does not apply, returns the report, which the caller must pass to
     /// [`Self::record_check`].
     pub fn record_unchanged_check(
         &mut self,
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_stays_down_takes_the_fast_path() {
+    fn a_server_that_stays_down_takes_the_shortcut() {
         let (now, mut config) = (Instant::now(), fixtures::pool());
         config.role = None;
         let mut pool = Pool::new(&config, now);
@@ -454,7 +454,7 @@ mod tests {
         // Half of the cases have roles.
         #![proptest_config(ProptestConfig::with_cases(512))]
         #[test]
-        fn the_fast_path_has_the_same_result_as_a_full_update(
+        fn the_shortcut_has_the_same_result_as_a_full_update(
             // Most checks repeat the result of the previous one, so each step is repeated.
             steps in prop::collection::vec((step(), 1..4_usize), 1..80),
             has_roles: bool,
@@ -466,7 +466,7 @@ mod tests {
             config.check.breaker.error_limit = 2;
             config.check.breaker.open_time = Duration::from_millis(20);
             let mut pool = Pool::new(&config, now);
-            let mut fast_path_count = 0;
+            let mut shortcut_count = 0;
             for step in steps.iter().flat_map(|&(step, times)| std::iter::repeat_n(step, times)) {
                 now += Duration::from_millis(1);
                 let event = match step {
@@ -494,7 +494,7 @@ mod tests {
                         let actions = expected.record_check(now, &server, report.clone());
                         match pool.record_unchanged_check(now, &server, report) {
                             None => {
-                                fast_path_count += 1;
+                                shortcut_count += 1;
                                 prop_assert_eq!(actions, []);
                                 prop_assert_eq!(format!("{pool:?}"), format!("{expected:?}"));
                             }
@@ -508,9 +508,9 @@ mod tests {
                     other => prop_assert!(false, "{:?}", other),
                 }
             }
-            // A long sequence without any use of the fast path would test nothing. With roles, a
+            // A long sequence without any use of the shortcut would test nothing. With roles, a
             // contested claim may keep all of it on the slow path.
-            prop_assert!(fast_path_count > 0 || steps.len() < 60 || has_roles);
+            prop_assert!(shortcut_count > 0 || steps.len() < 60 || has_roles);
         }
     }
 }

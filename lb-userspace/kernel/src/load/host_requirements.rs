@@ -50,9 +50,9 @@ pub fn prepare_container(bpffs: &Path) -> Result<(), String> {
         Err(OpenError::ProxyOnly) => Err("this lb was built without the kernel program".to_owned()),
         Ok(()) if has_verifier => mount_bpffs(bpffs).map_err(|_| {
             let path = bpffs.display();
-            format!("the container has no BPF file system and cannot mount one; for the fast path, add it as a volume at {path}")
+            format!("the container has no BPF file system and cannot mount one; for the kernel path, add it as a volume at {path}")
         }),
-        _ => Err("the container has no privileges for eBPF; for the fast path, run it as root \
+        _ => Err("the container has no privileges for eBPF; for the kernel path, run it as root \
                   with the capabilities NET_ADMIN, NET_RAW, and BPF and PERFMON or SYS_ADMIN"
             .to_owned()),
     }

@@ -14,7 +14,7 @@ use tracing::info;
 pub struct Container {
     has_own_network: bool,
     /// Is only found out once, because a reload cannot change the hook.
-    has_fast_path: OnceLock<bool>,
+    has_kernel_path: OnceLock<bool>,
 }
 
 impl Container {
@@ -35,7 +35,7 @@ impl Container {
             .is_ok_and(|mut nics| nics.all(|nic| nic.is_ok_and(|nic| !is_of_host(nic.path()))));
         Self {
             has_own_network,
-            has_fast_path: OnceLock::new(),
+            has_kernel_path: OnceLock::new(),
         }
     }
 
@@ -47,7 +47,11 @@ impl Container {
             let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, Web::LISTEN.port()));
             config.web.listen = Some(address);
         }
-        if allows_proxy(config) && !self.has_fast_path.get_or_init(|| select_fast_path(bpffs)) {
+        if allows_proxy(config)
+            && !self
+                .has_kernel_path
+                .get_or_init(|| select_kernel_path(bpffs))
+        {
             config.hook = Hook::None;
             for service in config.services.values_mut() {
                 service.mode = Mode::Proxy;
@@ -67,10 +71,10 @@ fn allows_proxy(config: &Config) -> bool {
 }
 
 /// Returns true if the container can run the kernel program. Logs the result with its reason.
-fn select_fast_path(bpffs: &Path) -> bool {
+fn select_kernel_path(bpffs: &Path) -> bool {
     let prepared = prepare_container(bpffs);
     match &prepared {
-        Ok(()) => info!("using the fast path, because the container has the privileges for eBPF"),
+        Ok(()) => info!("using the kernel path, because the container has the privileges for eBPF"),
         Err(reason) => info!("using the proxy, because {reason}"),
     }
     prepared.is_ok()

@@ -74,7 +74,10 @@ fn the_image_selects_the_data_path_that_its_options_allow() {
             no_privileges,
         ),
         ("--cap-add NET_ADMIN".to_owned(), no_privileges),
-        (format!("--read-only {capabilities}"), "using the fast path"),
+        (
+            format!("--read-only {capabilities}"),
+            "using the kernel path",
+        ),
     ] {
         host.run(&format!(
             "docker run -d --name lb -p 80:80 -v /etc/lb:/etc/lb:ro {options} lb:0.5.0"

@@ -111,7 +111,7 @@ impl Project {
         self.follow("docker compose up -d --wait");
         let (line, is_proxy) = match self.path {
             DataPath::Proxy => ("using the proxy, because", true),
-            DataPath::Fast => ("using the fast path, because", false),
+            DataPath::Fast => ("using the kernel path, because", false),
         };
         self.wait_for_log(line);
         let status = self.wait_for_status(|_| true);
