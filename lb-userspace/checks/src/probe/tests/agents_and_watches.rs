@@ -69,12 +69,12 @@ async fn an_agent_check_without_a_complete_line_fails_within_the_timeout() {
     let table = [
         (
             agent_with_incomplete_line.await,
-            "the agent's line is incomplete",
+            "the responder's line is incomplete",
         ),
-        (closed_port().await, "the agent: connection refused"),
-        (silent_agent, "no line from the agent within 1s"),
+        (closed_port().await, "the responder: connection refused"),
+        (silent_agent, "no line from the responder within 1s"),
         (endless_agent.await, "longer than 1024 bytes"),
-        (slow_agent.await, "no line from the agent within 1s"),
+        (slow_agent.await, "no line from the responder within 1s"),
     ];
     for (agent, why) in table {
         let error = run_agent_check(agent, b"").await.unwrap_err();
