@@ -38,7 +38,7 @@ async fn agent_checks_work_over_tls() {
     pool.check.agent.tls = Some(trust_ca_file(other_authority.file(directory.path())));
     let error = run_check(&pool).await.unwrap_err();
     assert!(
-        error.starts_with("the agent: the issuer of its certificate is not trusted"),
+        error.starts_with("the responder: the issuer of its certificate is not trusted"),
         "{error}"
     );
 }
