@@ -324,6 +324,12 @@ impl SharedTables for Maps {
     }
 
     #[inline(always)]
+    fn may_log(&self) -> bool {
+        // The attached programs log the connections that the queue admits.
+        admission::is_admission() || features::has(FeatureSet::CONNECTION_LOG)
+    }
+
+    #[inline(always)]
     fn reports_closing(&self) -> bool {
         !log::log_sampling().is_off() || report::is_reported(Urgency::Ordinary)
     }

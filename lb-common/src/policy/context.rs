@@ -74,6 +74,8 @@ pub struct PacketContext<A> {
     pub tag: Tag,
     /// The tag with which the packet or its answer leaves.
     pub new_tag: Tag,
+    /// The largest MSS that fits the links. Only valid if a packet with options is forwarded.
+    pub mss_max: u16,
 }
 
 /// Admission of a new connection.
@@ -128,6 +130,7 @@ impl<A: Address> Default for PacketContext<A> {
             urgent: 0,
             tag: Tag::NONE,
             new_tag: Tag::NONE,
+            mss_max: 0,
         }
     }
 }
@@ -243,15 +246,15 @@ pub fn prepare_rewrite<A: Address, T: Tables<A>>(
             context.verdict.reason = Reason::TooBig;
             return 0;
         }
-        let for_options = match context.options_length {
-            0 => 0,
-            length if context.options.are_those_of_linux(length) => {
-                let is_too_large =
-                    context.options.mss_of_linux() > mtu::mss_max(tables, context, &target);
-                MAY_EXCEED_MSS * u32::from(is_too_large)
-            }
-            _ => MAY_EXCEED_MSS | MAY_BE_MULTIPATH,
-        };
+        let mut for_options = 0;
+        if context.options_length != 0 {
+            context.mss_max = mtu::mss_max(tables, context, &target);
+            for_options = match context.options.are_those_of_linux(context.options_length) {
+                true if context.options.mss_of_linux() <= context.mss_max => 0,
+                true => MAY_EXCEED_MSS,
+                false => MAY_EXCEED_MSS | MAY_BE_MULTIPATH,
+            };
+        }
         return match tables.sends_headers() && send_proxy::may_have_header(context, &target) {
             true => for_options | MAY_HAVE_HEADER,
             false => for_options,

@@ -88,14 +88,9 @@ pub(crate) fn mss_max<A: Address, T: Tables<A>>(
 /// Reduces the MSS option of a SYN or SYN+ACK that is forwarded, so that segments fit the balancer's
 /// links. Returns false if the option stays unchanged.
 #[inline(always)]
-pub fn clamp_mss<A: Address, T: Tables<A>>(tables: &T, context: &mut PacketContext<A>) -> bool {
-    let flow = &context.half_open.flow;
-    let Some(target) = tables.target(flow.target()) else {
-        return false;
-    };
-    let mss = mss_max(tables, context, &target);
+pub fn clamp_mss<A: Address, T: Tables<A>>(_: &T, context: &mut PacketContext<A>) -> bool {
     let length = context.options_length as usize;
-    let Some(delta) = context.options.limit_mss(length, mss) else {
+    let Some(delta) = context.options.limit_mss(length, context.mss_max) else {
         return false;
     };
     context.rewrite.port_delta = checksum::plus(context.rewrite.port_delta, delta);

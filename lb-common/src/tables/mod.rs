@@ -164,6 +164,12 @@ pub trait SharedTables: SharedSelection {
     fn timeouts(&self) -> Timeouts;
     /// Returns which connections are logged.
     fn log_sampling(&self) -> LogSampling;
+    /// Returns false if no connection is logged. This needs no lookup.
+    #[inline(always)]
+    fn may_log(&self) -> bool {
+        !self.log_sampling().is_off()
+    }
+
     /// Returns true if the agent wants to know about each connection that closes.
     #[inline(always)]
     fn reports_closing(&self) -> bool {

@@ -181,14 +181,7 @@ impl Hook for XdpPacket {
         };
         // The last word may overlap the word before it.
         copy_word(self.length.wrapping_sub(WORD))?;
-        // Each TCP segment has these words, so one check of the bounds is enough for them.
-        const ALWAYS: usize = 6;
-        let start = self.context.at::<[u64; ALWAYS]>(0)?.cast::<u64>();
-        for word in 0..ALWAYS {
-            // SAFETY: `at` has checked the range, and `to` has room for more words.
-            unsafe { kernel::copy_unaligned(start.add(word), to.cast::<u64>().add(word)) };
-        }
-        for offset in (ALWAYS * WORD..QueuedFrame::LENGTH_MAX).step_by(WORD) {
+        for offset in (0..QueuedFrame::LENGTH_MAX).step_by(WORD) {
             if copy_word(offset).is_none() {
                 break;
             }
