@@ -442,7 +442,13 @@ mod variants {
         let mut pair = ReplicatingPair::start(Hook::Tc, Family::V4, "nat");
         let mut connections = pair.open(3);
         pair.wait_until_replicated(0, 3);
+        // A busy agent reads the last message of its peer together with the end of the connection.
+        pair.balancers[1].signal(Signal::STOP).unwrap();
         pair.balancers[0].terminate().unwrap();
+        pair.balancers[1].signal(Signal::CONT).unwrap();
+        let is_alone = |status: &Status| status.peer.as_ref().is_some_and(|peer| !peer.connected);
+        let waited = pair.balancers[1].wait_for_status("no peer", WAIT_TIMEOUT, is_alone);
+        waited.unwrap();
         pair.move_vip(1);
         connections.send();
         assert_eq!(connections.count_answers(), (3, 0));

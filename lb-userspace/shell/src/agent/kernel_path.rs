@@ -352,7 +352,7 @@ impl KernelPath {
 
     /// Detaches the programs, and removes all pins.
     pub(super) async fn detach(self) {
-        if let Some(peer) = &self.peer {
+        if let Some(peer) = self.peer {
             peer.leave().await;
         }
         if let Err(error) = self.datapath.detach().await {

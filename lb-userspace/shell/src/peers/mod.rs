@@ -216,7 +216,9 @@ impl PeerLink {
         let exchange = |link: Link| {
             let mut state = link.state();
             state.update_own_status(|status| status.host.clone_from(&host));
-            Some(state.status.as_ref()?.host.clone())
+            let last_report = std::mem::take(&mut state.has_left).then(Host::default);
+            let report = state.status.as_ref().map(|status| status.host.clone());
+            report.or(last_report)
         };
         let connected: Vec<_> = self.links().map(exchange).collect();
         let ways = self.finder.find(own, &connected, Instant::now());
@@ -240,14 +242,24 @@ impl PeerLink {
 
     /// Tells the other balancers that this host delivers no more packets, so that they use NAT at
     /// once. Called before the program is detached.
-    pub async fn leave(&self) {
-        /// Time in which the reporters send a changed status.
-        const REPORT_TIME: Duration = Duration::from_millis(50);
+    pub async fn leave(mut self) {
+        /// Time in which the other balancers change their ways.
+        const REACTION_TIME: Duration = Duration::from_millis(50);
+        /// Maximum time for the reporters to send the last status.
+        const REPORT_TIME: Duration = Duration::from_millis(500);
         for link in self.links() {
             link.state()
                 .update_own_status(|status| status.host = Host::default());
         }
-        tokio::time::sleep(REPORT_TIME).await;
+        // A reporter may be waiting for an answer of the main loop, which has ended.
+        // Closing the channel releases it.
+        self.requests = mpsc::channel(REQUESTS_MAX).1;
+        let deadline = Instant::now() + REPORT_TIME;
+        let is_reporting = |link: Link| link.state().reporting_since.is_some();
+        while self.links().any(is_reporting) && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        tokio::time::sleep(REACTION_TIME).await;
     }
 
     fn links(&self) -> impl Iterator<Item = Link> {

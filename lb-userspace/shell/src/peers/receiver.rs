@@ -16,6 +16,7 @@ use super::link::Link;
 use super::listener::Stream;
 use super::message::{self, Control, Hello, Message, Target};
 use super::state::Completeness;
+use super::ways::Host;
 use super::{AcceptedTarget, PeerRequest, explain};
 
 /// Time from the loss of the other balancer until its connections are probed. Busy clients
@@ -84,7 +85,11 @@ impl Receiver {
                 self.link.sweep().replicated
             );
             let mut state = self.link.state();
-            (state.status, state.received_until) = (None, None);
+            state.has_left = state
+                .status
+                .take()
+                .is_some_and(|last| last.host == Host::default());
+            state.received_until = None;
             (state.table, state.notice) = (None, None);
             state.is_synced = false;
             state.receive_error = Some(error);

@@ -111,7 +111,14 @@ impl Reporter {
                     ) => Some(LinkFailure::Unlisted),
                     (true, _) => None,
                 });
-            let result = greeted.and_then(|(stream, peer)| self.report(stream, &peer));
+            let result = greeted.and_then(|(mut stream, peer)| {
+                let result = self.report(&mut stream, &peer);
+                match self.link.is_closed() {
+                    // The last status tells a stop from a restart.
+                    true => self.send_status(&mut stream, Vec::new()),
+                    false => result,
+                }
+            });
             let mut state = self.link.state();
             // A single attempt also fails in this way if that agent is stopping.
             state.failure =
@@ -141,7 +148,7 @@ impl Reporter {
     }
 
     /// Reports connections until the connection to the other balancer fails.
-    fn report(&mut self, mut stream: Stream, peer: &Hello) -> io::Result<()> {
+    fn report(&mut self, stream: &mut Stream, peer: &Hello) -> io::Result<()> {
         let mut state = self.link.state();
         state.reporting_since = Some(Instant::now());
         state.connections_max = Some(peer.connections_max);
@@ -190,10 +197,8 @@ impl Reporter {
                 sent_notice = Some(notice);
             }
             if status_timer.is_due() | self.link.state().is_status_outdated {
-                message::write_control(&mut out, &Control::Status(self.status()))?;
-                // Sent at once, because the main loop does not answer while the agent stops.
-                stream.write_all(&std::mem::take(&mut out))?;
-                stream.flush()?;
+                // Sent at once, because `targets` waits for the main loop.
+                self.send_status(stream, std::mem::take(&mut out))?;
                 // The targets change if the leader has a new term, for example.
                 if role != progress.role || self.targets()? != self.described {
                     self.link.state().must_sync = true;
@@ -274,6 +279,13 @@ impl Reporter {
             description,
         });
         Ok(targets.collect())
+    }
+
+    /// Sends the messages in `out`, and then the status.
+    fn send_status(&self, stream: &mut Stream, mut out: Vec<u8>) -> io::Result<()> {
+        message::write_control(&mut out, &Control::Status(self.status()))?;
+        stream.write_all(&out)?;
+        stream.flush()
     }
 
     fn status(&self) -> Status {

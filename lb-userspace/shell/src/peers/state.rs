@@ -77,6 +77,9 @@ pub(super) struct State {
     pub receive_error: Option<String>,
     /// The other balancer's last status, while it is connected.
     pub status: Option<Status>,
+    /// True if the last status before a disconnect said that its host delivers no more packets. The
+    /// main loop clears it, because it may not have seen that status.
+    pub has_left: bool,
     /// The other balancer has confirmed all connection changes that this balancer reported up to
     /// this time, measured by [`Link::clock`](super::link::Link::clock).
     pub confirmed_until: Option<u64>,
