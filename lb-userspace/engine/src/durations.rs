@@ -14,6 +14,10 @@ pub const GRACE_TIME: Duration = Duration::from_secs(20);
 /// report the session.
 pub const STALE_SILENCE: Duration = Duration::from_millis(500);
 
+/// The longest time that such a session gets to read a large answer from its receive buffer. The
+/// buffer grows with the reader's speed, and holds the bytes of a few seconds.
+pub const READ_TIME: Duration = Duration::from_secs(10);
+
 /// With `[peers]`, a new agent ends no drain before this time. An operator may have ended the drain
 /// on another balancer while no agent ran here, and that command has to arrive first.
 pub const COMMAND_WAIT: Duration = Duration::from_secs(2);

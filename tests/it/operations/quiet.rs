@@ -256,3 +256,22 @@ fn a_rebalance_closes_just_enough_connections(path: DataPath) {
         assert!(format!("{error:#}").contains(cause), "{error:#}");
     }
 }
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn the_proxy_counts_the_silence_from_the_delivery_of_a_large_answer() {
+        privileged!();
+        let service = Service::start(Site::on(DataPath::Proxy), "4s");
+        let ends = service.connect(service.site.client()).request();
+        // It exceeds the client's receive buffer, so its end waits in the proxy's send buffer.
+        let mut answer = vec![0; 200_000];
+        (&ends.server).write_all(&answer).unwrap();
+        service.drain(&[]);
+        thread::sleep(Duration::from_secs(4));
+        (&ends.client).read_exact(&mut answer).unwrap();
+        thread::sleep(Duration::from_millis(500));
+        ends.request().answer().expect_fins();
+    }
+}

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::durations::{REQUEST_TIME, WINDOW_PROBE_TIME};
+use crate::durations::{READ_TIME, REQUEST_TIME, WINDOW_PROBE_TIME};
 
 /// An answer of this many bytes may have filled the client's receive window.
-const LARGE_ANSWER: u32 = 32 << 10;
+pub const LARGE_ANSWER: u32 = 32 << 10;
 
 /// The state of a connection that has no bytes on their way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,6 +15,8 @@ pub struct Silence {
     /// True if it is certain that the server spoke last. Otherwise, it may be working on a request, or
     /// the last request needs no answer, as MySQL's for closing a statement.
     pub is_answered: bool,
+    /// The most bytes that can be waiting in the client's receive buffer, if that is known.
+    pub unread: Option<u64>,
 }
 
 impl Silence {
@@ -22,7 +24,25 @@ impl Silence {
     pub const IN_USE: Self = Self {
         time: Duration::ZERO,
         is_answered: false,
+        unread: None,
     };
+
+    /// Returns the silence after an answer that the client has read.
+    #[must_use]
+    pub const fn after_answer(time: Duration) -> Self {
+        Self {
+            time,
+            is_answered: true,
+            unread: Some(0),
+        }
+    }
+
+    /// Returns how long a slow client, such as a dump into `gzip`, reads what it has acknowledged.
+    pub(super) fn read_time(self) -> Duration {
+        const BYTES_PER_MS: u64 = 100;
+        let time = |bytes| Duration::from_millis(bytes / BYTES_PER_MS);
+        self.unread.map_or(READ_TIME, time).min(READ_TIME)
+    }
 }
 
 /// What the kernel program has stored about a connection.
@@ -59,13 +79,16 @@ impl FlowWatch {
             self.answer_start = Some(previous.client_expects);
             self.requested = Some(now);
         }
-        let is_small = |start| sample.client_expects.wrapping_sub(start) < LARGE_ANSWER;
-        let is_delivered =
-            self.answer_start.is_some_and(is_small) || sample.server_silence >= WINDOW_PROBE_TIME;
+        let size = self
+            .answer_start
+            .map(|start| sample.client_expects.wrapping_sub(start));
+        let is_delivered = size.is_some_and(|size| size < LARGE_ANSWER)
+            || sample.server_silence >= WINDOW_PROBE_TIME;
         if is_delivered && sample.server_spoke_last != sample.client_spoke_last {
             return Some(Silence {
                 time: sample.server_silence,
                 is_answered: sample.server_spoke_last,
+                unread: size.map(u64::from),
             });
         }
         let is_in_use = self.requested.is_some_and(|at| now < at + REQUEST_TIME);
@@ -141,6 +164,25 @@ mod tests {
         let large = answered(9, LARGE_ANSWER, Duration::ZERO);
         let small = answered(18, LARGE_ANSWER + 9, QUIET_TIME);
         assert!(is_quiet_after(&[before, large, small], QUIET_TIME));
+    }
+
+    #[test]
+    fn the_client_of_a_lagging_server_gets_time_to_read_its_answer() {
+        let rule = crate::sessions::CloseRule::stale(lb_config::QuietTime::Auto, None).unwrap();
+        let (now, addresses) = (Instant::now(), ["10.0.0.5:7".parse().unwrap(); 2]);
+        // Without a request, the answer is older than the watch.
+        for (requests, bytes, tenths) in
+            [(9, 9, 5), (9, 300_000, 30), (9, 1 << 30, 100), (0, 0, 100)]
+        {
+            let mut watch = FlowWatch::default();
+            watch.update(now, answered(0, 0, Duration::ZERO));
+            let closed = (0..200).find(|tenths| {
+                let sample = answered(requests, bytes, Duration::from_millis(100 * tenths));
+                let silence = watch.update(now, sample);
+                silence.is_some_and(|silence| rule.permits(now, None, addresses, silence))
+            });
+            assert_eq!(closed, Some(tenths), "{bytes}");
+        }
     }
 
     #[test]

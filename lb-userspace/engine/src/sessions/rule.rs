@@ -51,6 +51,8 @@ pub enum Timer {
     Before(Instant),
     /// After this silence.
     After(Duration),
+    /// After this silence, but not while the client may still be reading the last answer.
+    AfterReading(Duration),
 }
 
 impl CloseRule {
@@ -78,7 +80,7 @@ impl CloseRule {
         match quiet_time {
             QuietTime::Auto => Some(Self {
                 question,
-                timer: Timer::After(STALE_SILENCE),
+                timer: Timer::AfterReading(STALE_SILENCE),
                 pace: Pace::Hurried,
             }),
             _ => Self::new(quiet_time, question, None),
@@ -149,7 +151,7 @@ impl CloseRule {
                 Pace::Hurried | Pace::Unfit => true,
             },
             Some(SessionState::Unknown) => {
-                let needed = self.silence_for_timer(now);
+                let needed = self.silence_for_timer(now, silence);
                 silence.is_answered && needed.is_some_and(|time| silence.time >= time)
             }
             _ => false,
@@ -210,10 +212,11 @@ impl CloseRule {
     }
 
     /// Returns the silence that the timer asks for, or `None` if it does not run.
-    fn silence_for_timer(&self, now: Instant) -> Option<Duration> {
+    fn silence_for_timer(&self, now: Instant, silence: Silence) -> Option<Duration> {
         match self.timer {
             Timer::Off => None,
             Timer::After(time) => Some(time),
+            Timer::AfterReading(time) => Some(time.max(silence.read_time())),
             Timer::Before(deadline) => {
                 (now + LONG_SILENCE >= deadline).then(|| silence_before(deadline, now))
             }
@@ -226,7 +229,7 @@ impl CloseRule {
             |time: Duration| (time / 5).clamp(Duration::from_millis(2), Duration::from_millis(100));
         match self.timer {
             Timer::Off => None,
-            Timer::After(time) => Some(interval(time)),
+            Timer::After(time) | Timer::AfterReading(time) => Some(interval(time)),
             Timer::Before(_) => Some(self.until_last_step(now).max(interval(SHORT_SILENCE))),
         }
     }
@@ -241,7 +244,7 @@ impl CloseRule {
     fn until_last_step(&self, now: Instant) -> Duration {
         match self.timer {
             Timer::Before(deadline) => deadline.saturating_duration_since(now + LONG_SILENCE),
-            Timer::Off | Timer::After(_) => Duration::MAX,
+            Timer::Off | Timer::After(_) | Timer::AfterReading(_) => Duration::MAX,
         }
     }
 }
@@ -295,6 +298,7 @@ mod tests {
             Timer::Off => (QuietTime::Auto, None),
             Timer::Before(deadline) => (QuietTime::Auto, Some(deadline)),
             Timer::After(time) => (QuietTime::After(time), None),
+            Timer::AfterReading(_) => unreachable!("only `CloseRule::stale` sets it"),
         };
         CloseRule::new(quiet_time, question, deadline).unwrap()
     }
@@ -312,8 +316,7 @@ mod tests {
         answer: Option<&SessionAnswer>,
         time: Duration,
     ) -> bool {
-        let is_answered = true;
-        rule.permits(now, answer, addresses(), Silence { time, is_answered })
+        rule.permits(now, answer, addresses(), Silence::after_answer(time))
     }
 
     proptest! {
@@ -426,8 +429,10 @@ mod tests {
     #[test]
     fn only_the_server_can_vouch_for_a_request_without_an_answer() {
         let (now, rule) = (Instant::now(), rule(Timer::After(ms(10))));
-        let (time, is_answered) = (ms(9000), false);
-        let silence = Silence { time, is_answered };
+        let silence = Silence {
+            time: ms(9000),
+            ..Silence::IN_USE
+        };
         let permits = |state| rule.permits(now, Some(&listing(now, state)), addresses(), silence);
         assert!(permits(SessionState::Idle) && !permits(SessionState::Unknown));
     }

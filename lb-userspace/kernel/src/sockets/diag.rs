@@ -370,6 +370,7 @@ fn parse_sample(message: &[u8]) -> Option<(SocketAddr, Option<Silence>)> {
         time: Duration::from_millis(received_ms.min(sent_ms).into()),
         // The kernel counts jiffies. If both times are equal, their order is not known.
         is_answered: has_received && received_ms < sent_ms,
+        unread: Some(0),
     });
     is_established.then_some((parse_addresses(message)?[0], silence))
 }

@@ -90,10 +90,7 @@ async fn add_open_work(
     let now = list.map_or_else(Instant::now, |list| list.asked);
     for connection in connections {
         let addresses = [connection.client, connection.snat];
-        let silence = Silence {
-            time: Duration::from_millis(connection.idle_ms),
-            is_answered: true,
-        };
+        let silence = Silence::after_answer(Duration::from_millis(connection.idle_ms));
         let listed = rule.as_ref().zip(list);
         let state = listed.map(|(rule, list)| rule.state_in(list, addresses));
         let closes = |rule: &CloseRule| {

@@ -10,7 +10,7 @@ use lb_common::tables::log::EndKind;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::proxy_header::Header;
 use lb_engine::durations::SHORT_SILENCE;
-use lb_engine::sessions::Silence;
+use lb_engine::sessions::{LARGE_ANSWER, Silence};
 use lb_kernel::clock;
 use lb_kernel::flows::{self, ConnectionState};
 use rustix::net::{Shutdown, shutdown};
@@ -24,7 +24,7 @@ use super::machine::setup::Setup;
 use super::machine::{End, Readiness, Step};
 use super::orders::Orders;
 use super::policy::{Assignment, Lease, Request};
-use super::socket_queues::{arrivals, has_queued_bytes};
+use super::socket_queues::{arrivals, has_queued_bytes, since_last_data};
 use super::sockets::{acknowledge, reset_on_close, set_options};
 use super::stream::Stream;
 use super::tables::now_us;
@@ -70,6 +70,8 @@ pub(super) struct Parts {
     pub(super) delays_acks: bool,
     pub(super) last_active: Tick,
     pub(super) last_speaker: End,
+    /// The number of bytes from the server before the last request.
+    pub(super) answer_start: u64,
 }
 
 /// A connection of a client.
@@ -119,6 +121,7 @@ impl Connection {
                 delays_acks: false,
                 last_active: clock::now(),
                 last_speaker: End::Client,
+                answer_start: 0,
             },
             ends: [ready; 2],
             setup,
@@ -232,9 +235,18 @@ impl Connection {
         };
         // After a FIN, the other end closes the connection when it is done.
         let is_flushed = !self.relay.is_closing() && !streams.iter().any(Stream::has_backlog);
-        let silence = is_flushed.then(|| Silence {
-            time: Duration::from_millis(last_active.milliseconds_before(clock::now())),
+        let mut time = Duration::from_millis(last_active.milliseconds_before(clock::now()));
+        let answer = streams[End::Server]
+            .bytes
+            .saturating_sub(self.parts.answer_start);
+        if answer >= LARGE_ANSWER.into() {
+            // A slow client takes it from the send buffer long after the server has sent it.
+            time = time.min(since_last_data(&client.socket).unwrap_or(time));
+        }
+        let silence = is_flushed.then_some(Silence {
+            time,
             is_answered: *last_speaker == End::Server,
+            unread: Some(answer),
         });
         // A connection in steady use is not closed while its request is probably being answered.
         let silence = silence.filter(|it| it.is_answered || it.time >= SHORT_SILENCE);

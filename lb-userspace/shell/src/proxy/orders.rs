@@ -75,6 +75,9 @@ impl Wire for Orders<'_> {
         if let (length @ 1.., Some(server)) = (streams[from].bytes - before, server) {
             server.lease.assignment.state.bytes[from].fetch_add(length, Ordering::Relaxed);
             (self.parts.last_active, self.parts.last_speaker) = (clock::now(), from);
+            if from == End::Client {
+                self.parts.answer_start = self.parts.streams[End::Server].bytes;
+            }
         }
         result.map_err(|broken| match broken {
             Broken::Source(failure) => (from, failure),

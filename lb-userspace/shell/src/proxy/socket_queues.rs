@@ -32,11 +32,12 @@ pub(super) struct Arrivals {
     pub(super) owes_answer: bool,
 }
 
-/// Returns what a socket has received. A sandbox without these counters reports nothing.
-pub(super) fn arrivals(socket: impl AsFd) -> Arrivals {
-    // The words of `struct tcp_info`, whose fields in `libc` depend on the C library.
-    const LAST_ACK_RECV: usize = 14;
-    const SEGS_IN: usize = 35;
+// The words of `struct tcp_info`, whose fields in `libc` depend on the C library.
+const LAST_DATA_SENT: usize = 11;
+const LAST_ACK_RECV: usize = 14;
+const SEGS_IN: usize = 35;
+
+fn tcp_info(socket: impl AsFd) -> [u32; SEGS_IN + 1] {
     let mut info = [0_u32; SEGS_IN + 1];
     let (socket, mut length) = (
         socket.as_fd().as_raw_fd(),
@@ -45,6 +46,18 @@ pub(super) fn arrivals(socket: impl AsFd) -> Arrivals {
     let pointer = info.as_mut_ptr().cast();
     // SAFETY: the pointer and the length are those of `info`.
     unsafe { libc::getsockopt(socket, IPPROTO_TCP, TCP_INFO, pointer, &raw mut length) };
+    info
+}
+
+/// Returns the time since bytes last left the send buffer, or `None` in a sandbox without counters.
+pub(super) fn since_last_data(socket: impl AsFd) -> Option<Duration> {
+    let info = tcp_info(socket);
+    (info[SEGS_IN] > 0).then(|| Duration::from_millis(info[LAST_DATA_SENT].into()))
+}
+
+/// Returns what a socket has received. A sandbox without these counters reports nothing.
+pub(super) fn arrivals(socket: impl AsFd) -> Arrivals {
+    let info = tcp_info(socket);
     let [_state, _ca_state, _retransmits, probes] = info[0].to_ne_bytes();
     Arrivals {
         segments: info[SEGS_IN],

@@ -37,12 +37,7 @@ pub fn closed_by(rule: &CloseRule, now: Instant, answers: bool) -> impl Iterator
     Work::ALL.into_iter().filter(move |&work| {
         let source: SocketAddr = source(work).parse().expect("it is an address");
         // The statement has sent a notice, or the first rows.
-        let (time, is_answered) = (seconds(10), true);
-        rule.permits(
-            now,
-            answer.as_ref(),
-            [source; 2],
-            Silence { time, is_answered },
-        )
+        let silence = Silence::after_answer(seconds(10));
+        rule.permits(now, answer.as_ref(), [source; 2], silence)
     })
 }
