@@ -187,7 +187,7 @@ fn expect_no_failure(seeds: impl IntoIterator<Item = u64>) {
 fn the_leader_of_a_healthy_cluster_has_the_writes_after_any_history() {
     expect_no_failure(0..70);
     // Stored identities and sources that no answer corrects, late members, and a former stranger.
-    expect_no_failure([257, 504, 966, 2632, 4443]);
+    expect_no_failure([257, 504, 966, 2632, 2687, 4443]);
 }
 
 mod endurance {

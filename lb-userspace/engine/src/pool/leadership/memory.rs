@@ -220,10 +220,10 @@ impl Pool {
 
     fn restore(&mut self, mut record: Record, pool: &lb_config::Pool) {
         // No answer could correct an identity that the checks no longer read.
-        let identity = pool.identity.as_ref();
+        let (identity, mut words) = (pool.identity.as_ref(), record.servers.values());
         if identity
             .is_none_or(|identity| identity.cluster.is_none() && identity.cluster_name.is_none())
-            && record.cluster.is_some()
+            && (record.cluster.is_some() || words.any(|word| word.claim.cluster.is_some()))
         {
             record.forget();
         }
