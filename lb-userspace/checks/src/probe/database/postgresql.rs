@@ -221,7 +221,8 @@ fn login_error(body: &ErrorResponseBody) -> Error {
             text,
             "set `database` in `login` to one that the user may connect to",
         ),
-        "53300" if text.contains("for role") || text.contains("for database") => {
+        // A limit of the role or the database. A full server names "roles", too, since PostgreSQL 16.
+        "53300" if text.contains("too many connections for") => {
             Error::Login(text, "increase its CONNECTION LIMIT")
         }
         "53300" => Error::Full(text, "max_connections"),
