@@ -77,8 +77,7 @@ fn the_installed_package_keeps_the_promises_of_the_readme() {
     installation.step("rebooting");
     installation.run("grep '\"term\": *[1-9]' /var/lib/lb/clusters.json");
     installation.host.reboot().unwrap();
-    // The last release chose the hook so far. This one avoids XDP on a NIC that would lose its offloads.
-    installation.expect_service("(tc)");
+    installation.expect_service();
 
     installation.step("killing the next leader");
     installation.fail_over(installation.open_sessions());
@@ -172,11 +171,11 @@ impl Installation {
         for command in commands.lines().skip(1) {
             self.run(&format!("cd {directory}\n{command}"));
         }
-        self.expect_service("xdp-native");
+        self.expect_service();
     }
 
-    /// Checks that `lb` is ready, and that it uses this hook.
-    fn expect_service(&self, hook: &str) {
+    /// Checks that `lb` is ready, and that it avoids XDP on a NIC that would lose its offloads.
+    fn expect_service(&self) {
         let is_ready = || {
             self.host
                 .run("lb ready --service kv-write --service kv-read")
@@ -184,7 +183,7 @@ impl Installation {
         };
         wait_for(TIMEOUT, is_ready).expect("lb is not ready");
         let status = self.run("lb status");
-        assert!(status.contains(hook), "{status}");
+        assert!(status.contains("(tc)"), "{status}");
     }
 
     /// Replaces the configuration with that of `lb init`, which has a wildcard and no interface.
@@ -347,26 +346,32 @@ impl Installation {
         let old_leader = self.leader;
         self.leader += 1;
         let answers = self.under_load(|| {
-            self.kill(old_leader, sessions);
+            self.kill(old_leader);
             self.elect_while_clients_wait();
+            // The clients only read, so their own packets cannot cause the reset.
+            for (number, mut session) in sessions.into_iter().enumerate() {
+                let failure = session.receive().err().map(Failure::from);
+                assert_eq!(failure, Some(Failure::Reset), "session {number}");
+            }
         });
         assert_eq!(answers.last(), Some(&Ok(self.leader as u64)));
         assert!(!answers.contains(&Err(Failure::Refused)), "{answers:?}");
     }
 
-    /// Unplugs a node, and checks that each of its `sessions` is reset. The clients only read, so
-    /// their own packets cannot cause the reset.
-    fn kill(&self, node: usize, sessions: Vec<Connection>) {
+    /// Unplugs the leader, and waits until it gets no new connections.
+    fn kill(&self, node: usize) {
         // As after a power failure, the node's kernel cannot close its connections.
         ip::batch(
             self.lab.switch().name(),
             &[format!("link set n{node} down")],
         )
         .unwrap();
-        for (number, mut session) in sessions.into_iter().enumerate() {
-            let failure = session.receive().err().map(Failure::from);
-            assert_eq!(failure, Some(Failure::Reset), "session {number}");
-        }
+        let noticed = wait_for(TIMEOUT, || {
+            let status: Status = serde_json::from_str(&self.run("lb status --json")).unwrap();
+            let mut services = status.services.into_iter();
+            services.find(|service| service.name == WRITE_SERVICE && service.targets.is_empty())
+        });
+        assert!(noticed.is_some(), "n{node} still gets the writes");
     }
 
     /// Checks that new connections wait until the next leader reports its role, and then reach it.
