@@ -261,8 +261,8 @@ fn no_connection_bypasses_an_ipsec_policy_without_a_warning() {
         .start_with(|it| it.interfaces.clear());
     let mut plain = connect_by(&site, false);
     // The template is optional, so the host's sockets work without a key.
-    let policy =
-        |to| format!("xfrm policy add dst {to} proto tcp dir out tmpl proto esp level use");
+    // TCP has its number, because a minimal system lacks /etc/protocols.
+    let policy = |to| format!("xfrm policy add dst {to} proto 6 dir out tmpl proto esp level use");
     let server = site.lab.node_address(Family::V4, 1);
     ip(site.lab.balancer(), &policy(server));
     let mut proxied = connect_by(&site, true);
