@@ -47,7 +47,7 @@ pub const POST_PATHS: [&str; 8] = [
 pub fn response_timeout(path: &str) -> Duration {
     let path = path.split('?').next().unwrap_or_default();
     Duration::from_secs(match path {
-        RELOAD | TRACE | FLOWS | RESET | REBALANCE | SESSIONS => 30,
+        RELOAD | OVERRIDES | TRACE | FLOWS | RESET | REBALANCE | SESSIONS => 30,
         _ => 4,
     })
 }
