@@ -3,7 +3,7 @@
 
 use std::net::SocketAddrV4;
 
-use lb_tests::balancer::{Balancer, Configuration, DataPath, READ_SERVICE, WRITE_SERVICE};
+use lb_tests::balancer::{Balancer, Configuration, DataPath, READ_SERVICE, Server, WRITE_SERVICE};
 use lb_tests::cluster::RaftCluster;
 use lb_tests::deployment::Deployment;
 use lb_tests::lab::{Lab, Spec, address, firewall};
@@ -22,7 +22,7 @@ fn without_servers_connections_are_refused_immediately(path: DataPath) {
     balancer
         .wait_for_status("waiting for the first checks", WAIT_TIMEOUT, |status| {
             let servers = &status.pools[0].servers;
-            servers.iter().all(|server| server.state == "DOWN")
+            servers.iter().all(Server::has_failed)
         })
         .unwrap();
     expect_immediate_refusal(path, &lab);
@@ -71,7 +71,7 @@ fn without_hosts_connections_are_refused_immediately(path: DataPath) {
     balancer
         .wait_for_status("waiting for the first checks", WAIT_TIMEOUT, |status| {
             let servers = &status.pools[0].servers;
-            servers.iter().all(|server| server.state == "DOWN")
+            servers.iter().all(Server::has_failed)
         })
         .unwrap();
     expect_immediate_refusal(path, &lab);

@@ -201,7 +201,7 @@ impl PageSite {
         balancer
             .wait_for_status("waiting for all checks", WAIT_TIMEOUT, |status| {
                 let mut servers = status.pools.iter().flat_map(|pool| &pool.servers);
-                servers.all(|server| (server.state == "DOWN") == should_be_down(&server.name))
+                servers.all(|server| server.has_failed() == should_be_down(&server.name))
                     && !status.targets("few").is_empty()
             })
             .unwrap();

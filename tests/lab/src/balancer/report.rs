@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 /// Output of `lb status --json`.
 #[derive(Debug, Clone, Deserialize)]
@@ -137,6 +138,16 @@ pub struct Server {
     /// Why there is no route to the server.
     #[serde(default)]
     pub unreachable: Option<String>,
+    /// Present when the first check has ended.
+    check: Option<IgnoredAny>,
+}
+
+impl Server {
+    /// Returns true if a check has found the server down. It is also `DOWN` before its first check.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.state == "DOWN" && self.check.is_some()
+    }
 }
 
 /// Output of `lb stats --json`.
