@@ -2,6 +2,7 @@
 //! instructions, see `Documentation/bpf/standardization/instruction-set.rst` of Linux.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use aya::maps::MapInfo;
 
@@ -73,7 +74,8 @@ impl Value {
 }
 
 /// The values before an instruction. Keys from 0 on are registers, and negative keys stack offsets.
-type State = BTreeMap<i32, Value>;
+/// States share their values, because copies would take minutes in the emulator for arm64.
+type State = BTreeMap<i32, Rc<Value>>;
 
 /// Returns the findings for a function. Each has one of these forms:
 /// - `read PLACE after PLACE`, or `read PLACE unordered`
@@ -118,26 +120,41 @@ fn effects(code: &[[u8; 8]]) -> impl Iterator<Item = Effect> {
         stack: Some(0),
         ..Value::default()
     };
-    let mut states = BTreeMap::from([(0, State::from([(FRAME_POINTER as i32, frame)]))]);
+    let mut states = BTreeMap::from([(0, State::from([(FRAME_POINTER as i32, frame.into())]))]);
     let mut found = BTreeMap::new();
     let mut changed = BTreeSet::from([0]);
     while let Some(index) = changed.pop_first() {
         let (mut state, mut effect) = (states[&index].clone(), None);
         for distance in step(code, index, &mut state, &mut effect) {
             let next = index.checked_add_signed(1 + distance as isize).unwrap();
-            let before = states.get(&next).cloned();
-            let merged = states.entry(next).or_default();
-            for (key, value) in &state {
-                merged
-                    .entry(*key)
-                    .or_insert_with(|| value.clone())
-                    .merge(value);
-            }
-            changed.extend((before.as_ref() != Some(merged)).then_some(next));
+            let is_new = match states.get_mut(&next) {
+                Some(known) => merge_states(known, &state),
+                None => states.insert(next, state.clone()).is_none(),
+            };
+            changed.extend(is_new.then_some(next));
         }
         found.insert(index, effect);
     }
     found.into_values().flatten()
+}
+
+/// Adds `other` to `known`. Returns true if that has changed it.
+fn merge_states(known: &mut State, other: &State) -> bool {
+    let (size, mut has_changed) = (known.len(), false);
+    for (key, value) in other {
+        let old = known.entry(*key).or_insert_with(|| value.clone());
+        if !Rc::ptr_eq(old, value) {
+            let mut merged = Value::clone(old);
+            merged.merge(value);
+            has_changed |= merged != **old;
+            *old = if merged == **value {
+                value.clone()
+            } else {
+                merged.into()
+            };
+        }
+    }
+    has_changed || known.len() > size
 }
 
 /// Applies an instruction. Returns how many instructions are skipped on each way that follows.
@@ -151,7 +168,12 @@ fn step(
     let offset = i32::from(i16::from_le_bytes([low, high]));
     let constant = i32::from_le_bytes(constant);
     let (to, from) = (i32::from(registers & 15), i32::from(registers >> 4));
-    let get = |key| state.get(&key).cloned().unwrap_or_default();
+    let get = |key| {
+        state
+            .get(&key)
+            .map(|it| Value::clone(it))
+            .unwrap_or_default()
+    };
     let (mut destination, source) = (get(to), get(from));
     let (key, value) = match (opcode & 7, opcode) {
         (LOAD_CONSTANT, _) => {
@@ -160,10 +182,10 @@ fn step(
             let map = info.and_then(|info| info.name_as_str().map(str::to_owned));
             state.insert(
                 to,
-                Value {
+                Rc::new(Value {
                     map,
                     ..Value::default()
-                },
+                }),
             );
             return vec![1];
         }
@@ -240,6 +262,6 @@ fn step(
         (_, LONG_JUMP) => return vec![constant],
         _ => return vec![0, offset],
     };
-    state.insert(key, value);
+    state.insert(key, value.into());
     vec![0]
 }
