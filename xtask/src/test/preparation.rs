@@ -6,7 +6,7 @@ use std::fs;
 use std::panic::resume_unwind;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
-use std::thread::{Scope, ScopedJoinHandle};
+use std::thread::{self, Scope, ScopedJoinHandle};
 
 use anyhow::Result;
 
@@ -69,11 +69,18 @@ impl<'scope> Preparation<'scope> {
         });
         let builds = scope.spawn(move || {
             yield_to_tests();
-            build_releases(workspace, suites);
-            // The packages need programs from the downloads, whose own thread reports a failure.
-            downloads_end
-                .recv()
-                .map_or(Ok(()), |()| build(workspace, suites))
+            // This comes first: it also yields the program, and shares its tools with `build`.
+            if suites.contains(&Suite::Acceptance) || suites.contains(&Suite::Ansible) {
+                released::prepare_package(workspace, released::LAST);
+            }
+            // Most steps of `build` use only one CPU. The new thread inherits the priority.
+            thread::scope(|scope| {
+                scope.spawn(|| build_releases(workspace, suites));
+                // The packages need programs from the downloads, whose own thread reports a failure.
+                downloads_end
+                    .recv()
+                    .map_or(Ok(()), |()| build(workspace, suites))
+            })
         });
         Self {
             downloads: Some(downloads),
@@ -168,10 +175,6 @@ fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
 
 /// Builds the earlier releases that are missing. This uses no apt, so it can run during [`download`].
 fn build_releases(workspace: &Workspace, suites: &BTreeSet<Suite>) {
-    // The package comes before the program, because building the package also yields the program.
-    if suites.contains(&Suite::Acceptance) || suites.contains(&Suite::Ansible) {
-        released::prepare_package(workspace, released::LAST);
-    }
     if suites.contains(&Suite::Upgrade) {
         released::prepare_program(workspace, released::LAST);
     }
