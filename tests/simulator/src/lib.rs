@@ -17,6 +17,10 @@ mod world;
 
 use std::time::Duration;
 
+pub use checker::Level;
+pub use incidents::catalogue;
+pub use scenario::Scenario;
+
 /// The time since the start of a scenario.
 type Time = Duration;
 

@@ -202,17 +202,17 @@ pub struct Step {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scenario {
     /// Also determines the latency of each message.
-    pub seed: u64,
-    pub system: System,
-    pub balancers: usize,
-    pub features: BTreeSet<Feature>,
+    pub(crate) seed: u64,
+    pub(crate) system: System,
+    pub(crate) balancers: usize,
+    pub(crate) features: BTreeSet<Feature>,
     /// The longest time that an answer of a server travels.
-    pub latency: Duration,
-    pub steps: Vec<Step>,
+    pub(crate) latency: Duration,
+    pub(crate) steps: Vec<Step>,
 }
 
 impl Scenario {
-    pub fn from_seed(seed: u64) -> Self {
+    pub(crate) fn from_seed(seed: u64) -> Self {
         let rng = &mut Rng::with_seed(seed);
         // `raft` takes no random number, so the other seeds keep the scenarios that tests rely on.
         let other = choose(rng, &System::ALL[..System::Raft as usize]);
@@ -288,7 +288,7 @@ impl Scenario {
         }
     }
 
-    pub fn has(&self, feature: Feature) -> bool {
+    pub(crate) fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
     }
 

@@ -80,14 +80,13 @@ impl Search {
         ))
     }
 
-    pub(crate) fn run_scenarios(
-        level: Level,
-        scenarios: impl Iterator<Item = Scenario> + Send,
-    ) -> Self {
+    /// Runs these scenarios. The failures up to `level` count.
+    pub fn run_scenarios(level: Level, scenarios: impl Iterator<Item = Scenario> + Send) -> Self {
         Self::run_titled(level, scenarios.map(|scenario| (String::new(), scenario)))
     }
 
-    pub(crate) fn run_titled(
+    /// Like [`Self::run_scenarios`], with a title for each line of [`Self::list`].
+    pub fn run_titled(
         level: Level,
         scenarios: impl Iterator<Item = (String, Scenario)> + Send,
     ) -> Self {
@@ -157,7 +156,7 @@ impl Search {
     }
 
     /// Returns each system, step and situation, and how often it was reached.
-    pub(crate) fn coverage(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub fn coverage(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let systems = System::ALL.iter().map(|system| system.word());
         let situations = Situation::ALL.iter().map(|situation| situation.word());
         let features = Feature::ALL.iter().map(|feature| feature.word());

@@ -10,11 +10,23 @@ use lb_toolchain::{output_of, search_path_variable};
 use serde_json::Value;
 
 use super::selection::Selection;
+use super::suite::Suite;
 use crate::build::{WHOLE_WORKSPACE, cargo_messages};
 use crate::workspace::Workspace;
 
 /// The test binary with the tests that need root and the lab.
 const LAB: &str = "tests/it";
+/// The test binary with the long simulations.
+const SIMULATIONS: &str = "simulator/simulations";
+/// Compiles [`SIMULATIONS`] again, which saves more time than it takes. In `Cargo.toml`, these settings
+/// would slow down the build of the tour and of the engine's own tests.
+const OPTIMIZED_SIMULATIONS: [&str; 5] = [
+    "--test=simulations",
+    "--config=profile.dev.package.lb-engine.opt-level=1",
+    "--config=profile.dev.package.lb-engine.codegen-units=1",
+    "--config=profile.dev.package.lb-simulator.opt-level=1",
+    "--config=profile.dev.package.lb-simulator.codegen-units=1",
+];
 
 /// A compiled test binary.
 #[derive(Debug, PartialEq, Eq)]
@@ -40,7 +52,17 @@ impl Binary {
         if selection.is_quick() && env::var_os("CI").is_none() {
             targets.push("--features=lb-weak-object/empty");
         }
-        Self::compile_targets(workspace, &targets)
+        let mut messages = Self::compile_targets(workspace, &targets)?;
+        let binaries = Self::from_messages(&messages);
+        let simulations = binaries.iter().find(|binary| binary.name == SIMULATIONS);
+        let tests = simulations.context("cargo built no simulations")?.tests()?;
+        if tests
+            .iter()
+            .any(|test| selection.has_test(Suite::Endurance, test))
+        {
+            messages += &Self::compile_targets(workspace, &OPTIMIZED_SIMULATIONS)?;
+        }
+        Ok(messages)
     }
 
     /// Compiles the targets that these arguments of cargo select, and returns cargo's messages.
@@ -50,9 +72,14 @@ impl Binary {
         cargo_messages(&mut cargo, "the tests do not compile")
     }
 
-    /// Returns the test binaries in cargo's output.
+    /// Returns the test binaries in cargo's output. A later build of the simulations replaces the
+    /// earlier one.
     pub fn from_messages(text: &str) -> Vec<Self> {
-        text.lines().filter_map(Self::from_message).collect()
+        let binaries = text.lines().filter_map(Self::from_message);
+        let (mut simulations, mut others): (Vec<_>, Vec<_>) =
+            binaries.partition(|binary| binary.name == SIMULATIONS);
+        others.extend(simulations.pop());
+        others
     }
 
     /// Like [`Self::from_messages`], but only the tests in the lab keep the privileges of sudo. Some
@@ -129,5 +156,17 @@ mod tests {
             None
         );
         assert_eq!(Binary::from_message("not json"), None);
+    }
+
+    #[test]
+    fn only_the_last_build_of_the_simulations_runs() {
+        // A library and a program can have the same name.
+        let targets = ["simulations", "same", "same", "simulations"];
+        let messages = targets.iter().zip(1..).map(|(target, number)| {
+            format!(r#"{{"manifest_path":"/simulator/Cargo.toml","target":{{"name":"{target}"}},"profile":{{"test":true}},"executable":"{number}"}}"#)
+        });
+        let binaries = Binary::from_messages(&Vec::from_iter(messages).join("\n"));
+        let files = Vec::from_iter(binaries.into_iter().map(|binary| binary.executable));
+        assert_eq!(files, ["2", "3", "4"].map(PathBuf::from));
     }
 }
