@@ -42,8 +42,13 @@ upgrade() {
     etcdctl --endpoints "$etcd" del --prefix /service/main/
     start
 }
-# Patroni releases its lock, so the test does not wait for `ttl`.
-stop() { [ ! -e "n$n/pid" ] || { kill "$(cat "n$n/pid")" && false; }; }
+# Patroni releases its lock, so the test does not wait for `ttl`. It can hang after it has stopped
+# PostgreSQL; then the caller kills it, as systemd would.
+stop() {
+    [ -e "n$n/pid" ] || return 0
+    kill "$(cat "n$n/pid")"
+    timeout 20 sh -c "while [ -e n$n/pid ]; do sleep 0.2; done" || [ ! -e "n$n/data/postmaster.pid" ]
+}
 promote() { :; }
 erase() {
     for id in $MEMBERS; do rm -rf "n$id"; done
