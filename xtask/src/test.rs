@@ -14,7 +14,7 @@ mod tier;
 mod time_limit;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::process::Command;
@@ -160,8 +160,7 @@ fn select_jobs<'a>(binaries: &'a [Binary], selection: &Selection) -> Result<Vec<
 /// Prepares the suites as the user, and then runs all jobs in one call of sudo. With a call for each
 /// test, the password could expire during the run.
 fn run_through_sudo(workspace: &Workspace, jobs: &[Job<'_>], messages: &str) -> Result<()> {
-    let suites = jobs.iter().map(|job| job.suite).collect();
-    thread::scope(|scope| Preparation::start(scope, workspace, &suites).wait_for(Stage::Built))?;
+    thread::scope(|scope| Preparation::start(scope, workspace, jobs)?.wait_for(Stage::Built))?;
     let file = workspace.build_directory(Profile::Dev).join("tests.json");
     fs::write(&file, messages)?;
     // Not `current_exe`: the build of the tests may have replaced that file.
@@ -180,16 +179,20 @@ fn run_through_sudo(workspace: &Workspace, jobs: &[Job<'_>], messages: &str) -> 
 /// Runs the jobs while their suites are prepared, and prints the summary.
 fn run_jobs(workspace: &Workspace, options: &Options, jobs: &[Job<'_>]) -> Result<()> {
     let _guard = Guard::start(workspace)?;
+    let unprepared = if options.built.is_none() { jobs } else { &[] };
+    thread::scope(|scope| {
+        let preparation = Preparation::start(scope, workspace, unprepared)?;
+        run_and_summarize(options, jobs, &preparation)
+    })
+}
+
+fn run_and_summarize(options: &Options, jobs: &[Job<'_>], preparation: &Preparation) -> Result<()> {
     let cpus = thread::available_parallelism().map_or(1, NonZero::get);
     let parallel = |suite: Suite| options.jobs.map_or(suite.jobs(cpus), usize::from);
-    let unprepared = jobs.iter().filter(|_| options.built.is_none());
-    let suites: BTreeSet<Suite> = unprepared.map(|job| job.suite).collect();
+    let wait_until_prepared = |suite| preparation.wait_for(Stage::of(suite));
     let (progress, started) = (Progress::new(jobs.len(), options.verbose), Instant::now());
-    let finished = thread::scope(|scope| {
-        let mut preparation = Preparation::start(scope, workspace, &suites);
-        let wait_until_prepared = |suite| preparation.wait_for(Stage::of(suite));
-        progress.show_during(|| runner::run(jobs, parallel, wait_until_prepared, &progress))
-    })?;
+    let finished =
+        progress.show_during(|| runner::run(jobs, parallel, wait_until_prepared, &progress))?;
     let mut by_suite: BTreeMap<Suite, Vec<_>> = BTreeMap::new();
     for (suite, finished) in finished {
         by_suite.entry(suite).or_default().push(finished);

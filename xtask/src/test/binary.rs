@@ -1,9 +1,10 @@
 //! The workspace's test binaries, and the tests in them.
 
-use std::env;
+use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 use anyhow::{Context as _, Result};
 use lb_toolchain::{output_of, search_path_variable};
@@ -52,17 +53,23 @@ impl Binary {
         if selection.is_quick() && env::var_os("CI").is_none() {
             targets.push("--features=lb-weak-object/empty");
         }
-        let mut messages = Self::compile_targets(workspace, &targets)?;
-        let binaries = Self::from_messages(&messages);
-        let simulations = binaries.iter().find(|binary| binary.name == SIMULATIONS);
-        let tests = simulations.context("cargo built no simulations")?.tests()?;
-        if tests
-            .iter()
-            .any(|test| selection.has_test(Suite::Endurance, test))
-        {
-            messages += &Self::compile_targets(workspace, &OPTIMIZED_SIMULATIONS)?;
-        }
-        Ok(messages)
+        Self::compile_targets(workspace, &targets)
+    }
+
+    /// Returns the path of the optimized build, if the tests of `suite` in this binary need one.
+    pub fn optimized(&self, suite: Suite) -> Option<PathBuf> {
+        (self.name == SIMULATIONS && suite == Suite::Endurance)
+            .then(|| self.executable.with_extension("optimized"))
+    }
+
+    /// Compiles the optimized build, and links `path` to it.
+    pub fn optimize_simulations(workspace: &Workspace, path: &Path) -> Result<()> {
+        let messages = Self::compile_targets(workspace, &OPTIMIZED_SIMULATIONS)?;
+        let binary = Self::from_messages(&messages).pop();
+        let executable = binary.context("cargo built no simulations")?.executable;
+        // If an outdated link stays, the next line fails.
+        let _ = fs::remove_file(path);
+        symlink(executable, path).with_context(|| format!("cannot create {}", path.display()))
     }
 
     /// Compiles the targets that these arguments of cargo select, and returns cargo's messages.
@@ -72,14 +79,9 @@ impl Binary {
         cargo_messages(&mut cargo, "the tests do not compile")
     }
 
-    /// Returns the test binaries in cargo's output. A later build of the simulations replaces the
-    /// earlier one.
+    /// Returns the test binaries in cargo's output.
     pub fn from_messages(text: &str) -> Vec<Self> {
-        let binaries = text.lines().filter_map(Self::from_message);
-        let (mut simulations, mut others): (Vec<_>, Vec<_>) =
-            binaries.partition(|binary| binary.name == SIMULATIONS);
-        others.extend(simulations.pop());
-        others
+        text.lines().filter_map(Self::from_message).collect()
     }
 
     /// Like [`Self::from_messages`], but only the tests in the lab keep the privileges of sudo. Some
@@ -112,9 +114,9 @@ impl Binary {
         })
     }
 
-    /// Returns a command that starts the binary as cargo does.
-    pub fn command(&self) -> Command {
-        let mut command = Command::new(&self.executable);
+    /// Returns a command that starts the binary as cargo does, for tests of `suite`.
+    pub fn command(&self, suite: Suite) -> Command {
+        let mut command = Command::new(self.optimized(suite).as_ref().unwrap_or(&self.executable));
         command
             .current_dir(&self.package)
             .env("CARGO_MANIFEST_DIR", &self.package)
@@ -127,7 +129,7 @@ impl Binary {
 
     /// Returns the names of the tests.
     pub fn tests(&self) -> Result<Vec<String>> {
-        let list = output_of(self.command().args(["--list", "--format=terse"]));
+        let list = output_of(self.command(Suite::Unit).args(["--list", "--format=terse"]));
         let list = list.with_context(|| format!("{} does not list its tests", self.name))?;
         let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
         Ok(names.map(str::to_owned).collect())
@@ -159,14 +161,17 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_build_of_the_simulations_runs() {
-        // A library and a program can have the same name.
-        let targets = ["simulations", "same", "same", "simulations"];
-        let messages = targets.iter().zip(1..).map(|(target, number)| {
-            format!(r#"{{"manifest_path":"/simulator/Cargo.toml","target":{{"name":"{target}"}},"profile":{{"test":true}},"executable":"{number}"}}"#)
-        });
-        let binaries = Binary::from_messages(&Vec::from_iter(messages).join("\n"));
-        let files = Vec::from_iter(binaries.into_iter().map(|binary| binary.executable));
-        assert_eq!(files, ["2", "3", "4"].map(PathBuf::from));
+    fn only_the_long_simulations_run_the_optimized_build() {
+        for (target, suite, program) in [
+            ("simulations", Suite::Endurance, "/t/1.optimized"),
+            ("simulations", Suite::Unit, "/t/1"),
+            ("other", Suite::Endurance, "/t/1"),
+        ] {
+            let message = format!(
+                r#"{{"manifest_path":"/simulator/Cargo.toml","target":{{"name":"{target}"}},"profile":{{"test":true}},"executable":"/t/1"}}"#
+            );
+            let command = Binary::from_message(&message).unwrap().command(suite);
+            assert_eq!(command.get_program(), program);
+        }
     }
 }

@@ -1,15 +1,16 @@
-//! Downloads and builds what the suites need, apart from the test binaries. This happens while the
-//! tests of other suites run.
+//! Downloads and builds what the suites need, apart from the test binaries. Most of it happens while
+//! the tests of other suites run.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::panic::resume_unwind;
 use std::process::{Command, Stdio};
-use std::sync::mpsc;
-use std::thread::{self, Scope, ScopedJoinHandle};
+use std::sync::mpsc::{self, Receiver};
+use std::thread::Scope;
 
 use anyhow::Result;
 
+use super::binary::Binary;
+use super::runner::Job;
 use super::suite::Suite;
 use crate::step::{run, step};
 use crate::workspace::Workspace;
@@ -25,7 +26,9 @@ pub enum Stage {
     Compiled,
     /// The programs of other projects.
     Downloaded,
-    /// The packages and earlier releases.
+    /// The packages.
+    Packaged,
+    /// The earlier releases, and with them everything.
     Built,
 }
 
@@ -35,65 +38,75 @@ impl Stage {
         match suite {
             Suite::Unit | Suite::Lab | Suite::Variants | Suite::Endurance => Self::Compiled,
             Suite::Servers | Suite::Tools | Suite::Versions => Self::Downloaded,
+            Suite::Package => Self::Packaged,
             _ => Self::Built,
         }
     }
 }
 
-/// The threads that prepare suites.
-pub struct Preparation<'scope> {
-    downloads: Option<ScopedJoinHandle<'scope, Result<()>>>,
-    builds: Option<ScopedJoinHandle<'scope, Result<()>>>,
-}
+/// The results of the threads that prepare suites, in the order of their stages.
+pub struct Preparation([(Stage, Receiver<Result<()>>); 3]);
 
-impl<'scope> Preparation<'scope> {
-    /// Starts to prepare `suites`.
-    pub fn start(
+impl Preparation {
+    /// Starts to prepare `jobs`, and returns at [`Stage::Compiled`].
+    pub fn start<'scope>(
         scope: &'scope Scope<'scope, '_>,
         workspace: &'scope Workspace,
-        suites: &'scope BTreeSet<Suite>,
-    ) -> Self {
+        jobs: &'scope [Job<'_>],
+    ) -> Result<Self> {
+        let suites = move || BTreeSet::from_iter(jobs.iter().map(|job| job.suite));
         // The line with the tests' progress would overwrite the question.
         let asks = consent::is_interactive();
         if asks {
-            servers::install(suites);
+            servers::install(&suites());
         }
-        let (downloaded, downloads_end) = mpsc::channel();
-        let downloads = scope.spawn(move || {
+        let (downloaded, downloads) = mpsc::channel();
+        let (packaged, packages) = mpsc::channel();
+        let (built, releases) = mpsc::channel();
+        let downloader = scope.spawn(move || {
             if !asks {
-                servers::install(suites);
+                servers::install(&suites());
             }
-            download(workspace, suites)?;
-            let _ = downloaded.send(());
-            Ok(())
+            let result = download(workspace, &suites());
+            let succeeded = result.is_ok();
+            let _ = downloaded.send(result);
+            succeeded
         });
-        let builds = scope.spawn(move || {
+        // This leaves a CPU for the downloads. It cannot run beside the tests or the other builds,
+        // which use cargo's directory, too.
+        if let Some(path) = jobs.iter().find_map(|job| job.binary.optimized(job.suite)) {
+            step("optimizing the simulations", || {
+                Binary::optimize_simulations(workspace, &path)
+            })?;
+        }
+        scope.spawn(move || {
             yield_to_tests();
             // This comes first: it also yields the program, and shares its tools with `build`.
-            if suites.contains(&Suite::Acceptance) || suites.contains(&Suite::Ansible) {
+            if !suites().is_disjoint(&[Suite::Acceptance, Suite::Ansible].into()) {
                 released::prepare_package(workspace, released::LAST);
             }
             // Most steps of `build` use only one CPU. The new thread inherits the priority.
-            thread::scope(|scope| {
-                scope.spawn(|| build_releases(workspace, suites));
-                // The packages need programs from the downloads, whose own thread reports a failure.
-                downloads_end
-                    .recv()
-                    .map_or(Ok(()), |()| build(workspace, suites))
-            })
+            scope.spawn(move || {
+                build_releases(workspace, &suites());
+                let _ = built.send(Ok(()));
+            });
+            // The packages need programs from the downloads.
+            if downloader.join().expect("the downloads do not panic") {
+                let _ = packaged.send(build(workspace, &suites()));
+            }
         });
-        Self {
-            downloads: Some(downloads),
-            builds: Some(builds),
-        }
+        Ok(Self([
+            (Stage::Downloaded, downloads),
+            (Stage::Packaged, packages),
+            (Stage::Built, releases),
+        ]))
     }
 
     /// Waits until `stage` is reached.
-    pub fn wait_for(&mut self, stage: Stage) -> Result<()> {
-        let downloads = self.downloads.take_if(|_| stage >= Stage::Downloaded);
-        let builds = self.builds.take_if(|_| stage >= Stage::Built);
-        let mut threads = downloads.into_iter().chain(builds);
-        threads.try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    pub fn wait_for(&self, stage: Stage) -> Result<()> {
+        let needed = self.0.iter().filter(|(other, _)| *other <= stage);
+        // A channel ends with its thread. The scope reports a panic.
+        needed.flat_map(|(_, results)| results).collect()
     }
 }
 
@@ -198,4 +211,36 @@ fn build_d_engine(workspace: &Workspace) -> Result<()> {
 
 fn needs_package(suites: &BTreeSet<Suite>) -> bool {
     !suites.is_disjoint(&[Suite::Package, Suite::Acceptance, Suite::Ansible].into())
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    #[test]
+    fn a_suite_gets_the_failures_of_its_own_stage_and_of_earlier_ones() {
+        for (failing, suite, starts) in [
+            (Stage::Downloaded, Suite::Lab, true),
+            (Stage::Downloaded, Suite::Package, false),
+            (Stage::Packaged, Suite::Servers, true),
+            (Stage::Packaged, Suite::Package, false),
+            (Stage::Built, Suite::Package, true),
+            (Stage::Built, Suite::Upgrade, false),
+        ] {
+            let stages = [Stage::Downloaded, Stage::Packaged, Stage::Built].map(|stage| {
+                let (sender, results) = mpsc::channel();
+                let result = if stage == failing {
+                    Err(anyhow!("failed"))
+                } else {
+                    Ok(())
+                };
+                sender.send(result).unwrap();
+                (stage, results)
+            });
+            let result = Preparation(stages).wait_for(Stage::of(suite));
+            assert_eq!(result.is_ok(), starts, "{failing:?}, {suite:?}");
+        }
+    }
 }

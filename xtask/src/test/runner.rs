@@ -35,7 +35,7 @@ const MACHINE: usize = u32::MAX as usize;
 #[derive(Debug, Clone)]
 pub struct Job<'a> {
     pub suite: Suite,
-    binary: &'a Binary,
+    pub binary: &'a Binary,
     /// A filter for the tests of the binary in the suite `unit`; otherwise the name of one test.
     name: Option<String>,
 }
@@ -105,7 +105,7 @@ impl<'a> Job<'a> {
             binary,
             name,
         } = self;
-        let mut command = binary.command();
+        let mut command = binary.command(*suite);
         // Without `--show-output`, the harness hides the line of a skipped test.
         command
             .args(name)
