@@ -51,6 +51,9 @@ pub struct Options {
     /// Add the messages of the agents to each story
     #[arg(long)]
     log: bool,
+    /// Rewrite the table of behaviour and its short form in the manual, and print the changed rows
+    #[arg(long, exclusive = true)]
+    behaviour: bool,
 }
 
 /// Builds the simulator, and replaces this process with it.
@@ -76,5 +79,6 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     }
     command.args(options.incidents.then_some("--incidents"));
     command.args(options.list.then_some("--list"));
+    command.args(options.behaviour.then_some("--behaviour"));
     exec(command.args(options.log.then_some("--log")))
 }

@@ -1,12 +1,13 @@
 //! The catalogue of incidents, for which the manual promises that `lb` is right: from a healthy
 //! cluster, one procedure and at most one unrelated fault.
 //!
-//! A step is `SECONDS KIND SERVER [BALANCER]`, and the server 0 is the leader. `FAILOVER` is the
-//! system's own way to a new leader. No fault comes between steps that `+` joins.
+//! A step is `SECONDS KIND SERVER [BALANCER [MILLISECONDS]]`, and the server 0 is the leader.
+//! `FAILOVER` is the system's own way to a new leader. No fault comes between steps that `+` joins.
 
 use fastrand::Rng;
 
-use crate::scenario::{Scenario, choose};
+use crate::milliseconds;
+use crate::scenario::{Feature, Scenario, choose};
 use crate::servers::System::{
     self, Etcd, Galera, Mysql, Patroni, Postgresql, Raft, RaftNode, Redis,
 };
@@ -63,6 +64,12 @@ const PROCEDURES: &[(&str, &[System], Files, &str)] = &[
     ("snapshot for a reset replica", &[Mysql], Usual, "2 RestartWritable 1, 5 ResetReplica 0, 12 ToggleReadOnly 0 + 3 ToggleReadOnly 0"),
     ("start beside a writable replica", &[Mysql], Usual, "2 RestartWritable 2, 5 LbReinstall 0"),
     ("failover to a backup server", &[Postgresql, Etcd], Only("backups"), "2 Switchover 0, 10 Isolate 0, FAILOVER"),
+    ("hang", ALL, Only(""), "2 Hang 0, FAILOVER, 10 Start 0"),
+    ("crash without Sentinels", &[Redis], Only("no-sentinels"), "2 Crash 0, FAILOVER, 10 Start 0"),
+    ("crash with only /primary", &[Raft], Only("only-primary"), "2 Crash 0, FAILOVER, 10 Start 0"),
+    ("partition with only /primary", &[Raft], Only("only-primary"), "2 Isolate 0, FAILOVER"),
+    ("spike of lag", TIMELINES, Only(""), "2 Lag 0"),
+    ("spike of lag with a login", &[Patroni], Only("login"), "2 Lag 0"),
 ];
 
 const FAULTS: [(&str, &str); 8] = [
@@ -128,31 +135,38 @@ fn incident(
             ],
         );
     }
-    let failover = match system {
-        Postgresql | Mysql | Galera => "5 Promote 0",
-        RaftNode | Etcd | Raft => "3 LbResume 0",
-        Patroni | Redis => "32 LbResume 0",
-    };
-    let text = steps.join(", ").replace("FAILOVER", failover);
-    let steps = text.split([',', '+']).filter_map(|step| {
-        let (seconds, rest) = step.trim().split_once(' ')?;
-        let seconds: f64 = seconds.parse().expect("a step starts with its delay");
-        let balancer = if rest.split(' ').count() == 2 {
-            "0"
-        } else {
-            ""
-        };
-        Some(format!("{:.0} {rest} {balancer} 8000,", seconds * 1000.0))
-    });
     let balancers = if fault.contains("Peer") {
         2
     } else {
         choose(rng, &[1, 1, 2])
     };
-    let (seed, latency) = (rng.u32(..1_000_000), choose(rng, &[1, 20]));
-    let line = format!(
-        "{seed} {system} {balancers} {latency} {features}: {}",
-        String::from_iter(steps)
-    );
+    Scenario {
+        balancers,
+        seed: rng.u32(..1_000_000).into(),
+        latency: milliseconds(choose(rng, &[1, 20])),
+        ..scenario(system, features, &steps.join(", "))
+    }
+}
+
+/// Returns the scenario for steps in the notation of the catalogue, with one balancer.
+pub fn scenario(system: System, features: &str, steps: &str) -> Scenario {
+    let failover = match system {
+        Redis if features.contains(Feature::NoSentinels.word()) => "5 Promote 0",
+        Postgresql | Mysql | Galera => "5 Promote 0",
+        RaftNode | Etcd | Raft => "3 LbResume 0",
+        Patroni | Redis => "32 LbResume 0",
+    };
+    let text = steps.replace("FAILOVER", failover);
+    let steps = text.split([',', '+']).filter_map(|step| {
+        let (seconds, rest) = step.trim().split_once(' ')?;
+        let seconds: f64 = seconds.parse().expect("a step starts with its delay");
+        let defaults = match rest.split(' ').count() {
+            2 => "0 8000",
+            3 => "8000",
+            _ => "",
+        };
+        Some(format!("{:.0} {rest} {defaults},", seconds * 1000.0))
+    });
+    let line = format!("0 {system} 1 1 {features}: {}", String::from_iter(steps));
     Scenario::from_line(&line).expect(&line)
 }

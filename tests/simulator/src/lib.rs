@@ -2,9 +2,10 @@
 //!
 //! A seed or the catalogue of `incidents` gives a `scenario`. The `world` applies its steps to the
 //! `servers` and to each `balancer`, and the `checker` judges the result. `search` shrinks
-//! and counts failures.
+//! and counts failures, and `behaviour` measures the times after single events.
 
 mod balancer;
+pub mod behaviour;
 mod checker;
 mod incidents;
 mod scenario;

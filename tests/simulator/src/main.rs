@@ -29,10 +29,19 @@ struct Options {
     list: bool,
     #[arg(long)]
     log: bool,
+    #[arg(long)]
+    behaviour: bool,
 }
 
 fn main() -> ExitCode {
     let options = Options::parse();
+    if options.behaviour {
+        let Err(error) = write_behaviour() else {
+            return ExitCode::SUCCESS;
+        };
+        eprintln!("cannot write the table of behaviour: {error}");
+        return ExitCode::from(2);
+    }
     let search = match run(&options) {
         Ok(search) => search,
         Err(problem) => {
@@ -47,6 +56,14 @@ fn main() -> ExitCode {
         print!("{}", search.stories(options.log));
     }
     ExitCode::from(u8::from(search.has_failure()))
+}
+
+fn write_behaviour() -> std::io::Result<()> {
+    for page in lb_simulator::behaviour::pages()? {
+        print!("{}", page.changes());
+        std::fs::write(page.path, page.current)?;
+    }
+    Ok(())
 }
 
 fn run(options: &Options) -> Result<Search, String> {

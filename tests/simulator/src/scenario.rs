@@ -78,6 +78,8 @@ words! {
         ResetReplica = "a writable replica loses its source",
         /// As for a snapshot.
         ToggleReadOnly = "the leader becomes read-only or writable",
+        /// As by SIGSTOP. Its host still accepts connections.
+        Hang = "a server hangs",
     }
 }
 
@@ -140,6 +142,12 @@ words! {
         SecondPool = "second-pool",
         /// All servers but the first are marked as backup servers, as some installers do.
         Backups = "backups",
+        /// A Raft service has no `/replica`.
+        OnlyPrimary = "only-primary",
+        /// Redis is promoted by hand.
+        NoSentinels = "no-sentinels",
+        /// The file has a login for the sessions of Patroni.
+        Login = "login",
     }
 }
 
@@ -159,10 +167,10 @@ impl Kind {
     /// Returns false for the steps that only the catalogue has. Scores of different commits can only be
     /// compared if each seed keeps its scenario.
     const fn is_random(self) -> bool {
-        use ServerStep::{Pair, ResetReplica, ToggleReadOnly};
+        use ServerStep::{Hang, Pair, ResetReplica, ToggleReadOnly};
         !matches!(
             self,
-            Self::Server(Pair | ResetReplica | ToggleReadOnly)
+            Self::Server(Hang | Pair | ResetReplica | ToggleReadOnly)
                 | Self::Balancer(BalancerStep::Reinstall)
         )
     }

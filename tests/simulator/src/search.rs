@@ -150,6 +150,11 @@ impl Search {
         }
     }
 
+    /// Returns the seconds in which `lb` has had a wrong writer, and no writer.
+    pub fn losses(&self) -> [f64; 2] {
+        [self.score.lb.wrong_writer, self.score.lb.no_writer].map(|time| time.as_secs_f64())
+    }
+
     /// Returns true if a seed has failed.
     pub fn has_failure(&self) -> bool {
         !self.failures.is_empty()

@@ -60,6 +60,9 @@ pub fn text(scenario: &Scenario, servers: &Servers, hosts: &[Host], edition: usi
         server = [{list}]
         "#
     );
+    if scenario.has(Feature::Login) {
+        text += "sessions.login.user = 'lb'\n";
+    }
     let built_in = lb_config::System::find(system.word()).expect("it is built in");
     if let Some(search) = built_in
         .init

@@ -28,6 +28,7 @@ impl Network<'_> {
         match node.power {
             _ if self.blocked.contains(&host) => Err(Outcome::ConnectTimeout),
             Power::Off => Err(Outcome::ConnectTimeout),
+            Power::Frozen => Err(Outcome::AnswerTimeout),
             Power::Stopped => Err(Outcome::Refused),
             // Otherwise, a restart without `read_only` would look like a promotion.
             Power::Running
@@ -205,6 +206,13 @@ impl Probes {
             .map(|at| at - now + latency)
         {
             Err(Outcome::Refused) => failure(Outcome::Refused, latency),
+            Err(Outcome::AnswerTimeout) => {
+                let has_check_port = probe.server.check_address != probe.server.address;
+                CheckReport {
+                    service: has_check_port.then_some(Outcome::Connected),
+                    ..failure(Outcome::AnswerTimeout, check.timeout)
+                }
+            }
             Err(outcome) => failure(outcome, check.connect_timeout.unwrap_or(check.timeout)),
             Ok(took) if took > check.timeout => failure(Outcome::AnswerTimeout, check.timeout),
             Ok(took) => {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Service, Subject};
-use crate::servers::{Host, Role, Servers, System};
+use crate::servers::{Host, Role, Servers, System, Word};
 use crate::{Time, seconds};
 
 /// A failure ends no session before this time.
@@ -51,8 +51,9 @@ impl Faults {
 /// Returns true if the server says that it cannot serve.
 pub(super) fn is_unfit(servers: &Servers, host: Host) -> bool {
     let node = &servers.nodes[host];
+    let has_never_synced = |word: Word| word.upstream.is_none() && word.source.is_none();
     let lacks_primary = servers.system == System::Redis
         && node.role == Role::Replica
-        && servers.word(host).upstream.is_none();
+        && has_never_synced(servers.word(host));
     node.role == Role::None || node.is_paused || lacks_primary
 }

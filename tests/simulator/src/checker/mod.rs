@@ -27,7 +27,7 @@ use exception::Losers;
 use faults::Faults;
 use knowledge::Knowledge;
 use lb_config::words;
-use plain::PlainBalancer;
+pub use plain::PlainBalancer;
 use readers::Readers;
 pub use score::Score;
 pub use view::{Channel, Evidence, Service, View, Work};

@@ -13,13 +13,13 @@ const RISE: u32 = 2;
 
 /// For each backend and server: whether it is UP, and how many checks in a row have disagreed.
 #[derive(Clone, Default)]
-pub(super) struct PlainBalancer {
+pub struct PlainBalancer {
     servers: BTreeMap<(Service, Host), (bool, u32)>,
-    pub(super) targets: [Vec<Host>; 2],
+    pub targets: [Vec<Host>; 2],
 }
 
 impl PlainBalancer {
-    pub(super) fn advance(&mut self, servers: &Servers, view: &View) {
+    pub fn advance(&mut self, servers: &Servers, view: &View) {
         if !servers.now.as_millis().is_multiple_of(INTERVAL_MS) {
             return;
         }
@@ -49,6 +49,11 @@ impl PlainBalancer {
             writers.clear();
         }
         self.targets = [writers, readers];
+    }
+
+    /// Returns true if the server is UP in the backend for this service.
+    pub fn is_up(&self, backend: Service, host: Host) -> bool {
+        matches!(self.servers.get(&(backend, host)), Some((true, _)))
     }
 
     /// Returns true if each new connection gets a right and working server.
@@ -83,6 +88,7 @@ fn passes(servers: &Servers, view: &View, service: Service, host: Host) -> bool 
     let is_linked = word.upstream.is_some() || servers.system != System::Redis;
     let has_role = match service {
         Service::Write => word.is_writable,
+        Service::Read if word.lacks_replica_path => false,
         Service::Read => {
             word.role == Role::Replica && is_linked && !word.is_lagging && !word.is_paused
         }

@@ -67,7 +67,7 @@ impl Readers {
             let has_left = now < view.file_since + PATIENCE && !view.file.contains(&host);
             let is_due = is_replaced
                 && !has_left
-                && (is_unsuited && servers.system.lists_sessions() || is_unfit(servers, host))
+                && (is_unsuited && servers.lists_sessions || is_unfit(servers, host))
                 && can_move
                 && view.hears(servers, host)
                 && !view.disabled.contains(&host);

@@ -54,8 +54,7 @@ impl Checker {
             // The busy sessions stay after a close of the idle ones.
             let may_move = service == Service::Read && record.readers.may_move(host, now);
             // Row 5: silence is enough if a lagging server cannot report its sessions.
-            let is_unreported =
-                !servers.system.lists_sessions() && servers.nodes[host].role != Role::Leader;
+            let is_unreported = !servers.lists_sessions && servers.nodes[host].role != Role::Leader;
             if may_move && work.is_some_and(|work| work == Work::Idle || is_unreported) {
                 self.reach(Situation::ReadersMove);
             } else if (record.sessions.remove(&(service, host))).is_some_and(|since| now >= since + SESSION_DELAY)
@@ -81,11 +80,8 @@ impl Checker {
     fn check_work(&mut self, subject: Subject<'_>) {
         let Subject { servers, view, .. } = subject;
         let mut cut = view.closes.iter().filter(|(.., work)| *work != Work::Idle);
-        let is_reported = |host| {
-            servers.system.lists_sessions()
-                && view.hears(servers, host)
-                && view.pool.contains(&host)
-        };
+        let is_reported =
+            |host| servers.lists_sessions && view.hears(servers, host) && view.pool.contains(&host);
         if let Some(&(service, host, _)) = cut.find(|&&(_, host, _)| is_reported(host)) {
             let text = format!(
                 "closes sessions for {} that n{host} calls busy",

@@ -14,7 +14,7 @@ pub enum Service {
 impl Service {
     pub const BOTH: [Self; 2] = [Self::Write, Self::Read];
 
-    pub(super) const fn noun(self) -> &'static str {
+    pub const fn noun(self) -> &'static str {
         match self {
             Self::Write => "writes",
             Self::Read => "reads",
@@ -123,7 +123,7 @@ impl View {
         self.list_requests.clear();
     }
 
-    pub(super) fn targets(&self, service: Service) -> &[Host] {
+    pub fn targets(&self, service: Service) -> &[Host] {
         self.targets
             .as_ref()
             .map_or(&[], |targets| &targets[service as usize])
@@ -139,7 +139,7 @@ impl View {
     }
 
     /// Returns true if a client of this balancer is right to be on this server.
-    pub(super) fn is_right(&self, servers: &Servers, service: Service, host: Host) -> bool {
+    pub fn is_right(&self, servers: &Servers, service: Service, host: Host) -> bool {
         self.reaches(servers, host) && Self::suits(servers, service, host)
     }
 

@@ -11,6 +11,8 @@ use super::{Host, Role, System, address};
 pub struct Word {
     /// Its system.
     pub system: System,
+    /// True if it answers `/replica` with 404.
+    pub lacks_replica_path: bool,
     /// Its host.
     pub host: Host,
     /// The identity of its cluster.
@@ -49,6 +51,7 @@ impl Word {
         };
         Self {
             system,
+            lacks_replica_path: false,
             host,
             identity: 1,
             scope: 0,
@@ -177,6 +180,7 @@ impl Answers for Word {
         let is_too_far_behind = self.is_lagging && query.starts_with("lag=");
         let status = match (path, self.role) {
             ("/primary", Role::Leader) => 200,
+            ("/replica", _) if self.lacks_replica_path => 404,
             ("/replica", Role::Replica) if !is_too_far_behind => 200,
             _ => 503,
         };
@@ -200,11 +204,17 @@ impl Answers for Word {
                     "run_id": own, "master_replid": own,
                 })
             }
-            (System::Redis, _) => json!({
-                "role": "slave", "master_repl_offset": position, "loading": "0",
-                "run_id": own, "master_replid": source,
-                "master_link_status": if is_linked { "up" } else { "down" },
-            }),
+            (System::Redis, _) => {
+                let mut info = json!({
+                    "role": "slave", "master_repl_offset": position, "loading": "0",
+                    "run_id": own, "master_replid": source,
+                    "master_link_status": if is_linked { "up" } else { "down" },
+                });
+                if !is_linked && self.source.is_some() && !self.is_empty {
+                    info["master_link_down_since_seconds"] = "1".into();
+                }
+                info
+            }
             (System::Postgresql, role) => json!({
                 "in_recovery": role != Role::Leader, "position": position,
                 "timeline": if role == Role::Leader { format!("0x{:08X}", self.term) } else { self.term.to_string() },

@@ -43,6 +43,7 @@ impl Servers {
                 false => self.miss_leader(host),
             }
         }
+        let is_unmanaged = self.is_unmanaged(self.cluster());
         let (failover_time, cluster) = (
             self.system.failover_time()?,
             &mut self.clusters[self.wanted],
@@ -50,7 +51,7 @@ impl Servers {
         if has_leader {
             cluster.failover_at = now + failover_time;
         }
-        if now < cluster.failover_at || !has_quorum || cluster.lacks_store {
+        if now < cluster.failover_at || !has_quorum || is_unmanaged {
             return None;
         }
         connected.retain(|&host| {
@@ -73,7 +74,7 @@ impl Servers {
             _ if host == cluster.leader || node.has_diverged => false,
             _ if node.is_paused => node.upstream == Some(cluster.leader),
             (System::Redis, Role::Leader) => {
-                !cluster.lacks_store && self.now >= node.returned + CONVERSION_TIME
+                !self.is_unmanaged(cluster) && self.now >= node.returned + CONVERSION_TIME
             }
             (System::Postgresql | System::Mysql, role) => role == Role::Replica,
             _ => true,

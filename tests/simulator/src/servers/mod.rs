@@ -14,6 +14,7 @@ pub use answers::Word;
 pub use system::System;
 
 use crate::Time;
+use crate::scenario::{Feature, Scenario};
 
 /// The number of a server's host, from 1.
 pub type Host = usize;
@@ -53,6 +54,8 @@ pub(crate) enum Power {
     Stopped,
     /// The host does not answer.
     Off,
+    /// The host accepts connections, and the process does nothing.
+    Frozen,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -133,6 +136,10 @@ pub(crate) struct Servers {
     pub(crate) wanted: usize,
     /// True after a restore or an upgrade, with which the terms start again.
     pub(crate) was_restored: bool,
+    /// True if a server tells the balancers which sessions are idle.
+    pub(crate) lists_sessions: bool,
+    lacks_replica_path: bool,
+    lacks_sentinels: bool,
 }
 
 impl Servers {
@@ -144,9 +151,25 @@ impl Servers {
             clusters: Vec::new(),
             wanted: 0,
             was_restored: false,
+            lists_sessions: system.lists_sessions(),
+            lacks_replica_path: false,
+            lacks_sentinels: false,
         };
         servers.wanted = servers.add_cluster(3);
         servers
+    }
+
+    pub(crate) fn of(scenario: &Scenario) -> Self {
+        let mut servers = Self::new(scenario.system);
+        servers.lists_sessions |= scenario.has(Feature::Login);
+        servers.lacks_replica_path = scenario.has(Feature::OnlyPrimary);
+        servers.lacks_sentinels = scenario.has(Feature::NoSentinels);
+        servers
+    }
+
+    /// Returns true if Patroni's etcd or the Sentinels cannot act for this cluster.
+    const fn is_unmanaged(&self, cluster: &Cluster) -> bool {
+        cluster.lacks_store || self.lacks_sentinels
     }
 
     pub(crate) fn cluster(&self) -> &Cluster {
@@ -191,6 +214,7 @@ impl Servers {
         let node = &self.nodes[host];
         Word {
             system: self.system,
+            lacks_replica_path: self.lacks_replica_path,
             host,
             identity: node.identity,
             scope: node.scope,
@@ -258,6 +282,6 @@ impl Servers {
             scope: cluster.scope,
             ..Word::healthy(self.system, cluster.leader, cluster.leader, cluster.term)
         };
-        (self.is_connected(host) && !cluster.lacks_store).then_some(word)
+        (self.is_connected(host) && !self.is_unmanaged(cluster)).then_some(word)
     }
 }

@@ -37,6 +37,10 @@ impl Servers {
                 node.power = Power::Off;
                 format!("n{host} loses power")
             }
+            ServerStep::Hang => {
+                node.power = Power::Frozen;
+                format!("n{host} hangs")
+            }
             ServerStep::Start => {
                 self.start(host, false);
                 format!("n{host} starts")

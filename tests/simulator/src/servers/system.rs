@@ -33,7 +33,7 @@ words! {
 }
 
 impl System {
-    /// Returns true if a server says which sessions are idle. The file has no login for Patroni.
+    /// Returns true if the login of the checks also shows which sessions are idle.
     pub const fn lists_sessions(self) -> bool {
         matches!(
             self,

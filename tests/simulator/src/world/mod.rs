@@ -51,7 +51,11 @@ struct World<'a> {
     routers: Vec<Router>,
     checker: Checker,
     run: Run,
+    observer: Observer<'a>,
 }
+
+/// Is called after each tick, with the first balancer.
+type Observer<'a> = &'a mut dyn FnMut(&Servers, &View);
 
 pub fn run(scenario: &Scenario) -> Run {
     run_with(scenario, None)
@@ -59,17 +63,23 @@ pub fn run(scenario: &Scenario) -> Run {
 
 /// Like [`run`], with balancers that break a rule.
 pub fn run_with(scenario: &Scenario, sabotage: Option<Sabotage>) -> Run {
+    observe(scenario, sabotage, &mut |_, _| ())
+}
+
+/// Like [`run_with`], and shows each tick to `observer`.
+pub fn observe(scenario: &Scenario, sabotage: Option<Sabotage>, observer: Observer<'_>) -> Run {
     let (mut rng, count) = (Rng::with_seed(scenario.seed), scenario.balancers);
     let hosts = (0..count).map(|index| BalancerHost::new(index, scenario, sabotage, rng.fork()));
     let mut world = World {
         scenario,
-        servers: Servers::new(scenario.system),
+        servers: Servers::of(scenario),
         file: Vec::new(),
         hosts: hosts.collect(),
         links: Links::new(count),
         routers: vec![Router::NEW; count],
         checker: Checker::new(count),
         run: Run::default(),
+        observer,
     };
     // The engine asserts its own invariants.
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.live())) {
@@ -137,6 +147,7 @@ impl World<'_> {
             self.tell(format!("b{} takes the VIP", holder + 1));
         }
         self.checker.check(&self.servers, &views(&self.hosts));
+        (self.observer)(&self.servers, &self.hosts[0].view);
         self.hosts.iter_mut().for_each(|host| host.view.end_tick());
         if let Some(leader) = self.servers.advance(now + TICK) {
             self.checker.reach(Situation::Failover);
