@@ -53,7 +53,7 @@ use crate::agent::planner::Planner;
 use crate::agent::services::Services;
 use crate::durations::COMMAND_WAIT;
 use crate::event::{Answer, ClientFailure, Event, LookupFailure, Role};
-use crate::fate::DrainPolicy;
+use crate::fate::{Deadline, DrainPolicy};
 use crate::layers::Discovered;
 use crate::pool::Pool;
 use crate::record::{Records, take_renamed};
@@ -536,16 +536,18 @@ impl Agent {
         let serving = self.services.all_serving();
         self.remember_first_servers(now);
         let decide = |id| {
-            let mut fate = self.fate(id);
-            if let DrainPolicy::Drain(deadline) = &mut fate.policy
-                && self.config.peers.is_some()
-            {
-                *deadline = deadline.postpone_command(self.started + COMMAND_WAIT);
+            let mut fates = self.decide_fates(id);
+            for fate in &mut fates {
+                if let DrainPolicy::Drain(Deadline::At(end)) = &mut fate.policy
+                    && self.config.peers.is_some()
+                {
+                    *end = (self.started + COMMAND_WAIT).max(*end);
+                }
             }
-            (id, fate)
+            (id, fates)
         };
         let fates = BTreeMap::from_iter(self.draining.undecided(&serving).into_iter().map(decide));
-        Arc::make_mut(&mut self.draining).update(now, &serving, |id| fates[&id])
+        Arc::make_mut(&mut self.draining).update(now, &serving, |id| fates[&id].clone())
     }
 
     /// Returns the targets that are no longer configured and have no connections, so their IDs are

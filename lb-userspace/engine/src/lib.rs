@@ -56,6 +56,7 @@ pub use event::{
     Answer, CheckReport, ClientFailure, Event, HostRule, Identity, LookupFailure, NextHop, Outcome,
     Role, RoleReport, RuleEnd, RuleKind, SentinelLeader, WatchReport,
 };
+pub use fate::table_of_open_connections;
 pub use lb_config::AdminState;
 pub use record::Testimony;
 pub use server::agent_check::{AgentReport, OperationalState, Share};

@@ -48,6 +48,7 @@ fn parts() -> BTreeMap<String, String> {
         ("log keys", source::log_keys()),
         ("log rejected", monitoring::rejected()),
         ("metrics", monitoring::metrics()),
+        ("open connections", lb_engine::table_of_open_connections()),
         ("systems", systems::checks()),
         ("systems requests", systems::requests()),
         ("systems services", systems::services()),
@@ -84,6 +85,8 @@ fn files() -> Vec<(String, String)> {
             files.push((path, text));
         }
     }
+    let guide = "docs/guides/clusters.md";
+    files.push((guide.to_owned(), fill(&read(guide), &mut parts)));
     assert!(parts.is_empty(), "no page has {:?}", parts.keys());
     files
 }

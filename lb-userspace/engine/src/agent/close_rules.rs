@@ -11,7 +11,7 @@ use super::explain::why_unused;
 use crate::action::{Action, Notice};
 use crate::agent::Agent;
 use crate::durations::COMMAND_WAIT;
-use crate::fate::{Closing, Row};
+use crate::fate::{Cause, Clock, Closing};
 use crate::pool::Pool;
 use crate::pool::member::Member;
 use crate::pool::route::RouteCandidate;
@@ -20,19 +20,10 @@ use crate::sessions::{CloseRule, Question};
 impl Agent {
     /// Adds an action if the targets or their rules have changed.
     pub(super) fn update_close_rules(&mut self, now: Instant, actions: &mut Vec<Action>) {
-        let rules = self.draining.ending().filter_map(|(id, deadline)| {
-            let fate = self.draining.fate(id)?;
-            let rule = match fate.closing {
-                Closing::AllButWork => {
-                    CloseRule::unfit(self.quiet_time(id)?, self.question(id).ok())?
-                }
-                Closing::Quiet => CloseRule::stale(self.quiet_time(id)?, self.question(id).ok())?,
-                Closing::Idle if fate.row == Row::Unsuited && deadline.is_none() => {
-                    self.close_rule(id, None)?.unhurried()
-                }
-                Closing::Idle => self.close_rule(id, deadline)?,
-            };
-            Some((id, rule))
+        let rules = self.draining.ending().filter_map(|(id, _)| {
+            let clocks = self.draining.closing(id);
+            let rules = clocks.filter_map(|clock| self.rule_of_cause(id, clock));
+            Some((id, rules.reduce(CloseRule::or)?))
         });
         let rules = rules.collect();
         let must_wait = self.config.peers.is_some() && now < self.started + COMMAND_WAIT;
@@ -49,16 +40,23 @@ impl Agent {
         }
     }
 
-    /// Returns the rule for the connections of a target that are reset at `deadline`, or never.
-    pub fn close_rule(&self, id: TargetId, deadline: Option<Instant>) -> Option<CloseRule> {
-        let rule = CloseRule::new(self.quiet_time(id)?, self.question(id).ok(), deadline)?;
-        let service = self.service_by_id(self.installed.targets.get(&id)?.service);
-        Some(
-            match service.and_then(|(service, _)| service.pause?.reset_at) {
-                Some(_) => rule.hurried(),
-                None => rule,
-            },
-        )
+    fn rule_of_cause(&self, id: TargetId, clock: &Clock) -> Option<CloseRule> {
+        let (quiet_time, question) = (self.quiet_time(id)?, self.question(id).ok());
+        let rule = match clock.fate.closing {
+            Closing::AllButWork => return CloseRule::unfit(quiet_time, question),
+            Closing::Quiet => return CloseRule::stale(quiet_time, question),
+            Closing::Idle => CloseRule::new(quiet_time, question, clock.end())?,
+        };
+        Some(match clock.fate.cause {
+            Cause::Paused(_) => rule.hurried(),
+            Cause::Unsuited | Cause::Demoted if clock.end().is_none() => rule.unhurried(),
+            _ => rule,
+        })
+    }
+
+    /// Returns the rule for the connections of a target in a drain without a deadline.
+    pub fn close_rule(&self, id: TargetId) -> Option<CloseRule> {
+        CloseRule::new(self.quiet_time(id)?, self.question(id).ok(), None)
     }
 
     /// Returns true if the server of a target is asked for its work, and the other connections can be

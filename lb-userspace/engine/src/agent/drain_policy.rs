@@ -8,7 +8,7 @@ use lb_config::{AdminState, Algorithm, ConnectionAction, Evidence, Route, Servic
 
 use crate::agent::Agent;
 use crate::event::Role;
-use crate::fate::{self, Deadline, DrainPolicy, Fate, Flaw, Row, Situation};
+use crate::fate::{self, Cause, DrainPolicy, Fate, Row, Situation};
 use crate::pool::Pool;
 use crate::pool::member::Member;
 use crate::pool::route::{self, RouteCandidate, Usability};
@@ -38,7 +38,18 @@ impl Agent {
     /// Returns why the connections of a target are reset now.
     #[must_use]
     pub fn reset_cause(&self, id: TargetId) -> ResetCause {
-        let fate = self.fate(id);
+        let fate = self.draining.reset_by(id);
+        fate.map_or(ResetCause::Drained, |fate| self.name_reset(id, fate))
+    }
+
+    /// Returns why a connection of this target would be reset at once.
+    pub(super) fn cause_of_immediate_reset(&self, id: TargetId) -> Option<ResetCause> {
+        let mut fates = self.decide_fates(id).into_iter();
+        let fate = fates.find(|fate| fate.policy == DrainPolicy::Reset)?;
+        Some(self.name_reset(id, fate))
+    }
+
+    fn name_reset(&self, id: TargetId, fate: Fate) -> ResetCause {
         let usability = self.server_of_target(id).map(|(.., it)| it.usability);
         match (fate.policy, usability) {
             (DrainPolicy::Drain(_), _) => ResetCause::Drained,
@@ -59,61 +70,66 @@ impl Agent {
     }
 
     /// Returns what happens to the connections of a target that gets no new ones.
-    pub(crate) fn fate(&self, id: TargetId) -> Fate {
+    pub(crate) fn decide_fates(&self, id: TargetId) -> Vec<Fate> {
         let Some(target) = self.installed.targets.get(&id) else {
-            return Fate::new(Row::Other, DrainPolicy::Keep);
+            return vec![Cause::Other.default_fate()];
         };
         let Some((service, pool)) = self.service_by_id(target.service) else {
             let record = self.services.records().get(&target.service);
             let time = record.map_or(Service::DRAIN_TIMEOUT, |record| record.drain_timeout);
-            return Fate::new(Row::Drained, DrainPolicy::Drain(Deadline::after(time)));
+            return vec![Cause::Removed(time).default_fate()];
         };
         if self.has_lost_path(service, target) {
-            return Fate::new(Row::Drained, DrainPolicy::Reset);
+            return vec![Cause::LostPath.default_fate()];
         }
-        let mut servers = pool.members.iter().map(|member| member.server.address);
-        let removed = Situation {
-            deadline: Some(Deadline::after(service.drain_timeout)),
+        let mut situation = Situation {
+            has_successor: self.has_good_target(service, pool),
+            reports_work: self.reports_work(id),
             ..Situation::default()
         };
-        let has_successor = self.has_good_target(service, pool);
-        let mut it = match servers.position(|it| service.server_address(it) == target.server) {
-            Some(index) => self.situation(id, service, pool, index, has_successor),
-            None => {
-                let former = self.draining.former_cluster(id);
-                let clusters = former.zip(pool.record.cluster.as_ref());
-                Situation {
-                    has_lost: service.route == Route::Leader && pool.leader().is_some(),
-                    // Without roles, each server of the former cluster takes writes.
-                    down: clusters.filter(|(old, new)| old != new).map(|_| Row::Lost),
-                    has_successor,
-                    ..removed
-                }
-            }
-        };
-        let pause = service
-            .pause
-            .and_then(|pause| pause.reset_at)
-            .map(Deadline::at);
-        it.deadline = it
-            .deadline
-            .into_iter()
-            .chain(pause)
-            .reduce(Deadline::earliest);
-        fate::decide(service, &it)
+        let mut servers = pool.members.iter().map(|member| member.server.address);
+        match servers.position(|server| service.server_address(server) == target.server) {
+            Some(index) => self.find_causes(id, service, pool, index, &mut situation),
+            None => self.find_causes_after_removal(id, service, pool, &mut situation),
+        }
+        let end_of_pause = service.pause.and_then(|pause| pause.reset_at);
+        situation.causes.extend(end_of_pause.map(Cause::Paused));
+        fate::decide(service, &situation)
     }
 
-    /// Returns the situation of the target `id`, whose server has this `index` in the pool.
-    fn situation(
+    /// Adds the causes of a target whose server has left the pool.
+    fn find_causes_after_removal(
+        &self,
+        id: TargetId,
+        service: &Service,
+        pool: &Pool,
+        situation: &mut Situation,
+    ) {
+        situation.causes.push(Cause::Removed(service.drain_timeout));
+        if service.route == Route::Leader && pool.leader().is_some() {
+            situation.causes.push(Cause::NotLeader);
+        }
+        // Without roles, each server of the former cluster takes writes.
+        let clusters = self
+            .draining
+            .former_cluster(id)
+            .zip(pool.record.cluster.as_ref());
+        if clusters.is_some_and(|(old, new)| old != new) {
+            situation.down = Some(Cause::Down(Row::Lost));
+        }
+    }
+
+    /// Adds the causes of the target `id`, whose server has this `index` in the pool.
+    fn find_causes(
         &self,
         id: TargetId,
         service: &Service,
         pool: &Pool,
         index: usize,
-        has_successor: bool,
-    ) -> Situation {
+        situation: &mut Situation,
+    ) {
         let candidates = candidates_for_open_connections(service, pool);
-        let (member, candidate) = (&pool.members[index], &candidates[index]);
+        let (member, candidate) = (&pool.members[index], candidates[index]);
         let needs_leader = service.route == Route::Leader;
         // It may still turn out to be in the right cluster.
         if member.verdict.is_provisional
@@ -122,66 +138,57 @@ impl Agent {
             && member.admin() == AdminState::Ready
             && member.phase.is_up()
         {
-            return Situation::default();
+            return;
         }
         // The tables of the previous agent do not show a leader that was drained or paused.
         let may_lead = pool.leader().is_none()
             && pool.is_starting()
             && !member.verdict.has_lost()
             && (member.server.drain.is_some() || service.pause.is_some());
-        let is_replaced = has_successor && pool.is_deposed(member);
-        let down = match (candidate.usability, member.sole_failure()) {
-            (Usability::Down, Some(_)) if is_replaced => Some(Row::Lost),
-            (Usability::Down, Some(Row::Unfit)) if !needs_leader && pool.only_lags(member) => {
-                Some(Row::Lags)
+        let is_replaced = situation.has_successor && pool.is_deposed(member);
+        situation.down = why_down(service, pool, member, is_replaced);
+        let (is_down, causes) = (situation.down.is_some(), &mut situation.causes);
+        if needs_leader && candidate.role != Role::Leader && !may_lead {
+            causes.push(Cause::NotLeader);
+        }
+        if !needs_leader && is_replaced && !is_down {
+            // After an election, the former leader follows its successor within a moment.
+            if pool.evidence() != Some(Evidence::Election) {
+                causes.push(Cause::Replaced);
             }
-            (Usability::Down, Some(row)) => Some(row),
-            (Usability::Down, None) if member.verdict.usability == Usability::Down => {
-                Some(Row::Lost)
-            }
-            (Usability::Down, None) => Some(Row::Unfit),
-            (Usability::Maint, _) => Some(Row::Drained),
-            _ => None,
-        };
-        let is_drained =
-            member.admin() == AdminState::Drain || candidate.usability == Usability::Draining;
-        Situation {
-            has_lost: match needs_leader {
-                true => candidate.role != Role::Leader && !may_lead,
-                // After an election, the former leader follows its successor within a moment.
-                false => {
-                    is_replaced && down.is_none() && pool.evidence() != Some(Evidence::Election)
-                }
-            },
-            down,
-            may_work: pool.is_cluster() && member.sole_failure().is_some(),
-            flaw: match candidate.usability {
-                Usability::Up if !may_lead => self.flaw(id, service, pool, index, &candidates),
-                _ => None,
-            },
-            // The time of `lb drain` counts from the command, even across a restart of the agent.
-            deadline: is_drained.then(|| match member.server.drain {
-                Some(it) => Deadline::at(it.since + it.deadline.unwrap_or(service.drain_timeout)),
-                None => Deadline::after(service.drain_timeout),
-            }),
-            has_successor,
-            reports_work: self.reports_work(id),
+        }
+        let works = member.phase.is_up() && member.verdict.usability == Usability::Up;
+        if works && !is_down && !may_lead {
+            causes.extend(self.flaw(id, service, member, index, candidates));
+        }
+        if !needs_leader && !is_down && is_disconnected_alone(pool, member) {
+            causes.push(Cause::Disconnected);
+        }
+        if member.admin() == AdminState::Drain || candidate.usability == Usability::Draining {
+            let timeout = service.drain_timeout;
+            causes.push(match member.server.drain {
+                // The time of `lb drain` counts from the command, even across a restart of the agent.
+                Some(drain) => Cause::Drained(drain.since + drain.deadline.unwrap_or(timeout)),
+                None => Cause::Removed(timeout),
+            });
         }
     }
 
-    /// Returns why `service` prefers other servers to a server that is UP. `None`: the reason is
-    /// temporary, such as a missing network route.
+    /// Returns why `service` prefers other servers to a working one, apart from a drain or its weight.
+    /// `None`: the reason is temporary, such as a missing network route.
     fn flaw(
         &self,
         id: TargetId,
         service: &Service,
-        pool: &Pool,
+        member: &Member,
         index: usize,
-        candidates: &[RouteCandidate],
-    ) -> Option<Flaw> {
-        let (member, candidate) = (&pool.members[index], &candidates[index]);
+        mut candidates: Vec<RouteCandidate>,
+    ) -> Option<Cause> {
+        let is_withheld = candidates[index].usability != Usability::Up;
+        candidates[index].usability = Usability::Up;
+        let candidate = &candidates[index];
         let is_usable =
-            route::select_servers(service.route, candidates).contains(&candidate.server);
+            route::select_servers(service.route, &candidates).contains(&candidate.server);
         // The same server may get the new connections on another path.
         let spec = self.planner.spec(&service.listen);
         let mut servers = spec.into_iter().flat_map(|spec| &spec.servers);
@@ -190,12 +197,14 @@ impl Agent {
         // Only another balancer or a previous agent can have seen it fail.
         let is_faultless = service.on_change == ConnectionAction::Move
             && self.is_replaced_without_fault(service, id, member);
-        match (is_usable, is_replaced) {
-            (_, true) if member.is_demoted() => Some(Flaw::Demoted),
-            (false, _) if candidate.is_outdated => Some(Flaw::Outdated),
-            (false, _) => Some(Flaw::Rank),
-            (true, true) => (!is_faultless).then_some(Flaw::Rank),
-            (true, false) => is_disconnected_alone(pool, member).then_some(Flaw::Disconnected),
+        if is_replaced && member.is_demoted() {
+            Some(Cause::Demoted)
+        } else if !is_usable && candidate.is_outdated {
+            Some(Cause::Lags)
+        } else if !is_usable || is_replaced && !is_faultless && !is_withheld {
+            Some(Cause::Unsuited)
+        } else {
+            None
         }
     }
 
@@ -211,6 +220,28 @@ impl Agent {
                     && !candidate.rejects_clients
             })
     }
+}
+
+/// Returns why a server is DOWN or in MAINT.
+fn why_down(service: &Service, pool: &Pool, member: &Member, is_replaced: bool) -> Option<Cause> {
+    match member.usability() {
+        Usability::Down => {}
+        Usability::Maint => return Some(Cause::Down(Row::Drained)),
+        _ => return None,
+    }
+    let only_lags = service.route != Route::Leader && pool.only_lags(member);
+    Some(match member.sole_failure() {
+        None if member.verdict.usability == Usability::Down => Cause::Down(Row::Lost),
+        None => Cause::Down(Row::Unfit),
+        Some(_) if is_replaced => Cause::Down(Row::Lost),
+        // Outside of a cluster, `lb` knows too little to wait.
+        Some(row) if !pool.is_cluster() => Cause::Down(row),
+        Some(Row::TurnsAway) => Cause::TurnsAway,
+        Some(Row::Silent) => Cause::Silent,
+        Some(Row::Unfit) if only_lags => Cause::Lags,
+        Some(Row::Unfit) => Cause::Unfit,
+        Some(row) => Cause::Down(row),
+    })
 }
 
 /// Returns the servers without the states that only stop new connections: an open circuit breaker,

@@ -1,6 +1,6 @@
 //! Connections of draining targets, which get no new connections.
 //!
-//! After each event, the current [`DrainPolicy`] of each draining target is applied again. So if an
+//! After each event, the current [`Fate`]s of each draining target are applied again. So if an
 //! agent dies before it has reset the connections of a target, the next agent resets them. This
 //! module also counts connections, to find out when a target ID is free.
 
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use lb_common::tables::target::TargetId;
 
-use crate::fate::{Deadline, DrainPolicy, Fate};
+use crate::fate::{Clock, Clocks, Fate, Row};
 use crate::sessions::CloseRule;
 
 /// A target ID is free after this many consecutive sweeps of the connection tables have found no
@@ -20,23 +20,17 @@ const EMPTY_SWEEPS: u8 = 2;
 type CloseRules = BTreeMap<TargetId, CloseRule>;
 
 /// State of one target.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct DrainState {
     /// True if the target is in a slot, so it gets new connections.
     in_slots: bool,
     /// True if the target may have received connections since its last reset: it has been in a
     /// slot, or another balancer has reported connections to it.
     may_have_connections: bool,
-    /// The last decision, while it gets no new connections and has not been reset.
-    fate: Option<Fate>,
-    /// When the grace time of [`DrainPolicy::Move`] has begun.
-    grace_start: Option<Instant>,
-    /// When the timeout of the [`Deadline`] has begun.
-    timeout_start: Option<Instant>,
-    /// When the remaining connections are reset.
-    reset_at: Option<Instant>,
-    /// True during a drain without a deadline.
-    is_moving: bool,
+    /// Empty while it gets new connections, and after a reset.
+    clocks: Clocks,
+    /// The fate that has caused its last reset.
+    reset_by: Option<Fate>,
     empty_sweeps: u8,
     connections: u64,
 }
@@ -89,7 +83,7 @@ impl Draining {
         &mut self,
         now: Instant,
         serving: &BTreeSet<TargetId>,
-        decide: impl Fn(TargetId) -> Fate,
+        decide: impl Fn(TargetId) -> Vec<Fate>,
     ) -> BTreeSet<TargetId> {
         let serving_state = |connections| DrainState {
             in_slots: true,
@@ -102,7 +96,6 @@ impl Draining {
         // thousands of targets, a lookup for each target would take much longer.
         let mut serving = serving.iter().copied().peekable();
         let mut new_targets = Vec::new();
-        let mut grace_ends = Vec::new();
         for (&id, state) in &mut self.states {
             while let Some(new_target) = serving.next_if(|&serving| serving < id) {
                 new_targets.push(new_target);
@@ -111,45 +104,15 @@ impl Draining {
                 *state = serving_state(state.connections);
                 continue;
             }
-            (state.in_slots, state.is_moving) = (false, false);
+            state.in_slots = false;
             if !state.may_have_connections {
                 continue;
             }
-            let fate = decide(id);
-            let mut policy = fate.policy;
-            // An hour of lag must not count as the time for which a new failure has lasted.
-            let previous = state.fate.replace(fate).and_then(|it| it.policy.grace());
-            let grace_start = state
-                .grace_start
-                .take()
-                .filter(|_| previous == policy.grace());
-            let grace_start = grace_start.unwrap_or(now);
-            if let DrainPolicy::Move { grace, drain } = policy {
-                state.grace_start = Some(grace_start);
-                match (grace_start + grace, drain) {
-                    (end, _) if now < end => grace_ends.push(end),
-                    (_, Some(drain)) => policy = DrainPolicy::Drain(Deadline::after(drain)),
-                    (_, None) => state.is_moving = true,
-                }
-            }
-            let is_due = match policy {
-                DrainPolicy::Reset => true,
-                DrainPolicy::Drain(deadline) => {
-                    let start = state.timeout_start.unwrap_or(now);
-                    state.timeout_start = deadline.timeout.map(|_| start);
-                    let timeout_end = deadline.timeout.map(|timeout| start + timeout);
-                    state.reset_at = timeout_end.into_iter().chain(deadline.at).min();
-                    state.reset_at.is_some_and(|reset_at| reset_at <= now)
-                }
-                DrainPolicy::Keep | DrainPolicy::Move { .. } => {
-                    (state.timeout_start, state.reset_at) = (None, None);
-                    false
-                }
-            };
-            if is_due {
+            state.clocks.update(now, &decide(id));
+            if state.clocks.deadline().is_some_and(|end| end <= now) {
                 state.may_have_connections = false;
-                (state.fate, state.grace_start) = (None, None);
-                (state.timeout_start, state.reset_at) = (None, None);
+                state.reset_by = state.clocks.first_to_end().map(|clock| clock.fate);
+                state.clocks = Clocks::default();
                 resets.insert(id);
             }
         }
@@ -157,19 +120,15 @@ impl Draining {
         let new_targets = new_targets.into_iter();
         self.states
             .extend(new_targets.map(|id| (id, serving_state(0))));
-        let deadlines = self.deadlines().map(|(_, reset_at)| reset_at);
-        self.next_reset = deadlines.chain(grace_ends).min();
+        let clocks = self.states.values().map(|state| &state.clocks);
+        self.next_reset = clocks.filter_map(Clocks::next_change).min();
         resets
     }
 
     /// Extends the grace times that were running when a `stall` began. No check could show a recovery in it.
     pub fn extend_grace(&mut self, stall: Duration) {
-        let waiting = self
-            .states
-            .values_mut()
-            .filter(|state| !state.is_moving && state.reset_at.is_none());
-        for start in waiting.filter_map(|state| state.grace_start.as_mut()) {
-            *start += stall;
+        for state in self.states.values_mut() {
+            state.clocks.extend_grace(stall);
         }
     }
 
@@ -238,28 +197,34 @@ impl Draining {
     /// Returns the draining targets with their deadlines.
     pub fn deadlines(&self) -> impl Iterator<Item = (TargetId, Instant)> {
         let states = self.states.iter();
-        states.filter_map(|(&id, state)| Some((id, state.reset_at?)))
+        states.filter_map(|(&id, state)| Some((id, state.clocks.deadline()?)))
     }
 
     /// Returns the targets in a drain, each with its deadline. A drain without one ends with its last
     /// connection.
     pub fn ending(&self) -> impl Iterator<Item = (TargetId, Option<Instant>)> {
         let states = self.states.iter().filter(|(_, state)| {
-            state.reset_at.is_some() || state.is_moving && state.empty_sweeps < EMPTY_SWEEPS
+            let is_closing = state.clocks.closing().next().is_some();
+            state.clocks.deadline().is_some() || is_closing && state.empty_sweeps < EMPTY_SWEEPS
         });
-        states.map(|(&id, state)| (id, state.reset_at))
+        states.map(|(&id, state)| (id, state.clocks.deadline()))
     }
 
-    /// Returns the fate of a target's connections, unless the target serves or has been reset.
-    pub fn fate(&self, id: TargetId) -> Option<Fate> {
-        self.states.get(&id)?.fate
+    /// Returns the clocks that close connections of a target now.
+    pub fn closing(&self, id: TargetId) -> impl Iterator<Item = &Clock> {
+        let state = self.states.get(&id);
+        state.into_iter().flat_map(|state| state.clocks.closing())
     }
 
-    /// Returns the targets that have connections and get no new ones.
-    pub fn fates(&self) -> impl Iterator<Item = (TargetId, Fate)> {
-        self.occupied
-            .iter()
-            .filter_map(|&id| Some((id, self.fate(id)?)))
+    /// Returns the fate that has caused the last reset of a target.
+    pub fn reset_by(&self, id: TargetId) -> Option<Fate> {
+        self.states.get(&id)?.reset_by
+    }
+
+    /// Returns the targets that have connections and get no new ones, with [`Clocks::describe`].
+    pub fn fates(&self) -> impl Iterator<Item = (TargetId, (Row, String))> {
+        let ids = self.occupied.iter();
+        ids.filter_map(|&id| Some((id, self.states.get(&id)?.clocks.describe()?)))
     }
 
     /// Returns the connection count of a target.
@@ -271,10 +236,11 @@ impl Draining {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fate::{Cause, Deadline, DrainPolicy};
 
     const A: TargetId = TargetId(1);
     const TIME: Duration = Duration::from_secs(30);
-    const DRAIN: DrainPolicy = DrainPolicy::Drain(Deadline::after(TIME));
+    const DRAIN: DrainPolicy = DrainPolicy::Drain(Deadline::After(TIME));
 
     impl Draining {
         fn apply(
@@ -284,7 +250,9 @@ mod tests {
             policy: impl Fn(TargetId) -> DrainPolicy,
         ) -> BTreeSet<TargetId> {
             self.update(now, serving, |id| {
-                Fate::new(crate::fate::Row::Other, policy(id))
+                let mut fate = Cause::Other.default_fate();
+                fate.policy = policy(id);
+                vec![fate]
             })
         }
     }
@@ -344,11 +312,11 @@ mod tests {
         let mut draining = serving_a(now);
         draining.apply(now, &ids(&[]), |_| DRAIN);
         assert!(draining.deadlines().eq([(A, now + TIME)]));
-        let sooner = |_| DrainPolicy::Drain(Deadline::after(TIME / 3));
+        let sooner = |_| DrainPolicy::Drain(Deadline::After(TIME / 3));
         let later = now + TIME / 6;
         assert_eq!(draining.apply(later, &ids(&[]), sooner), ids(&[]));
         assert!(draining.deadlines().eq([(A, now + TIME / 3)]));
-        let at_once = |_| DrainPolicy::Drain(Deadline::at(later));
+        let at_once = |_| DrainPolicy::Drain(Deadline::At(later));
         assert_eq!(draining.apply(later, &ids(&[]), at_once), ids(&[A]));
         assert_eq!(draining.deadlines().count(), 0);
     }
@@ -363,10 +331,10 @@ mod tests {
     }
 
     #[test]
-    fn two_policies_reset_as_soon_as_the_earlier_one_alone() {
+    fn each_policy_resets_at_its_time() {
         let (start, seconds) = (Instant::now(), Duration::from_secs);
-        let after = |time| DrainPolicy::Drain(Deadline::after(seconds(time)));
-        let at = |time| DrainPolicy::Drain(Deadline::at(start + seconds(time)));
+        let after = |time| DrainPolicy::Drain(Deadline::After(seconds(time)));
+        let at = |time| DrainPolicy::Drain(Deadline::At(start + seconds(time)));
         let moving = |grace, drain| DrainPolicy::Move {
             grace: seconds(grace),
             drain: Some(seconds(drain)),
@@ -384,14 +352,8 @@ mod tests {
             (DrainPolicy::Move { grace, drain }, None),
             (DrainPolicy::Keep, None),
         ];
-        for (index, &(earlier, second)) in earliest_first.iter().enumerate() {
-            assert_eq!(second_of_reset(start, earlier), second, "{earlier:?}");
-            for &(later, _) in &earliest_first[index..] {
-                for both in [earlier.and(later), later.and(earlier)] {
-                    let reset = second_of_reset(start, both);
-                    assert_eq!(reset, second, "{earlier:?} and {later:?}");
-                }
-            }
+        for (policy, second) in earliest_first {
+            assert_eq!(second_of_reset(start, policy), second, "{policy:?}");
         }
     }
 

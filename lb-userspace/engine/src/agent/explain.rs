@@ -9,7 +9,7 @@ use lb_config::{Algorithm, Route, Service, ServiceName};
 
 use crate::agent::Agent;
 use crate::event::{CheckReport, Role};
-use crate::fate::Fate;
+use crate::fate::Row;
 use crate::pool::Pool;
 use crate::pool::member::{LEAVING, Member, Proof};
 use crate::pool::route::{RouteCandidate, Usability};
@@ -29,7 +29,7 @@ pub struct Explainer<'a> {
     /// connections.
     services: Vec<(&'a Service, Vec<SocketAddr>)>,
     /// The fates of open connections, by service and server.
-    fates: BTreeMap<(ServiceName, SocketAddr), Fate>,
+    fates: BTreeMap<(ServiceName, SocketAddr), (Row, String)>,
 }
 
 impl<'a> Explainer<'a> {
@@ -81,9 +81,9 @@ impl<'a> Explainer<'a> {
                     service.name.clone(),
                     service.server_address(candidate.server),
                 );
-                if let Some(fate) = self.fates.get(&key) {
-                    let (row, cause) = (fate.row as u8, fate.row.cause());
-                    text += &format!("; open ones {} (row {row}: it {cause})", fate.describe());
+                if let Some((row, fate)) = self.fates.get(&key) {
+                    let (row, cause) = (*row as u8, row.cause());
+                    text += &format!("; open ones {fate} (row {row}: it {cause})");
                 }
                 Explanation::Service(service.name.clone(), text)
             });

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::Agent;
 use crate::agent::drain_policy::ResetCause;
-use crate::fate::DrainPolicy;
 use crate::pool::Pool;
 use crate::tables::installed::TargetEntry;
 
@@ -114,15 +113,11 @@ impl Agent {
         if is_serving {
             return Ok(());
         }
-        match (self.fate(id).policy, self.reset_cause(id)) {
-            (DrainPolicy::Reset, ResetCause::ServerDown) => {
-                Err("the server is DOWN for the other balancer")
-            }
-            (DrainPolicy::Reset, ResetCause::Maintenance) => {
-                Err("the server is in MAINT on the other balancer")
-            }
-            (DrainPolicy::Reset, _) => Err("the other balancer does not use the server"),
-            _ => Ok(()),
+        match self.cause_of_immediate_reset(id) {
+            Some(ResetCause::ServerDown) => Err("the server is DOWN for the other balancer"),
+            Some(ResetCause::Maintenance) => Err("the server is in MAINT on the other balancer"),
+            Some(_) => Err("the other balancer does not use the server"),
+            None => Ok(()),
         }
     }
 }

@@ -123,7 +123,7 @@ impl Agent {
     }
 
     fn fates(&self) -> Vec<FateStatus> {
-        let fates = self.draining.fates().filter_map(|(id, fate)| {
+        let fates = self.draining.fates().filter_map(|(id, (row, fate))| {
             let target = self.installed.targets.get(&id)?;
             let service = self.services.name_at(&target.listen).cloned();
             let server = self.target_names(id).map(|(_, server)| server.clone());
@@ -132,9 +132,9 @@ impl Agent {
                 service: service.unwrap_or_else(|| target.listen.to_string().into()),
                 server: server.unwrap_or_else(|| target.server.to_string().into()),
                 connections: self.draining.connections(id),
-                row: fate.row as u32,
-                cause: fate.row.cause().to_owned(),
-                fate: fate.describe(),
+                row: row as u32,
+                cause: row.cause().to_owned(),
+                fate,
             })
         });
         fates.collect()

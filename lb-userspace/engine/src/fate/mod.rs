@@ -1,226 +1,124 @@
-//! The table that says what happens to the open connections of a server that gets no new ones:
-//! ADR 58. A test compares it with the table in `docs/guides/clusters.md`.
+//! What happens to the open connections of a server that gets no new ones: ADR 58.
+//!
+//! - `table`: the causes, and the default for each one
+//! - this file: how the settings of a service change these defaults
+//! - `policy`, `clocks`: when each cause ends connections
+//! - `manual`: the table as the manual shows it
 
+mod clocks;
+mod manual;
 mod policy;
+mod table;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
-
+pub(crate) use clocks::{Clock, Clocks};
 use lb_config::{ConnectionAction, Route, Service};
+pub use manual::table_of_open_connections;
 pub(crate) use policy::{Deadline, DrainPolicy};
+use table::When;
+pub(crate) use table::{Cause, Closing, Fate, Row};
 
 use crate::durations::{FAILURE_TIME, GRACE_TIME};
 
-/// A row of the table, with its number in the manual.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Row {
-    Lost = 1,
-    Refuses,
-    TurnsAway,
-    Silent,
-    Lags,
-    Unfit,
-    Unsuited,
-    Drained,
-    Other,
-}
-
-impl Row {
-    const ALL: [Self; 9] = [
-        Self::Lost,
-        Self::Refuses,
-        Self::TurnsAway,
-        Self::Silent,
-        Self::Lags,
-        Self::Unfit,
-        Self::Unsuited,
-        Self::Drained,
-        Self::Other,
-    ];
-
-    /// Returns what the row says about the server.
-    pub(crate) const fn cause(self) -> &'static str {
-        match self {
-            Self::Lost => "has lost its place in the cluster",
-            Self::Refuses => "refuses connections",
-            Self::TurnsAway => "turns the check away",
-            Self::Silent => "gives no answer",
-            Self::Lags => "only lags",
-            Self::Unfit => "is unfit",
-            Self::Unsuited => "no longer suits the service",
-            Self::Drained => "is drained, paused or removed",
-            Self::Other => "is unused for another reason",
-        }
-    }
-}
-
 /// What is known about a server, as one service sees it.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Situation {
-    /// True if the service needs the leader, and the server is known not to lead. Also true if the
-    /// server's data is no longer the cluster's.
-    pub(crate) has_lost: bool,
-    /// If the server is DOWN or in MAINT, the row for the cause.
-    pub(crate) down: Option<Row>,
-    /// True if checks of a cluster have made it DOWN. In other cases, `lb` knows too little to wait.
-    pub(crate) may_work: bool,
-    /// Why the service prefers other servers, although this server is UP.
-    pub(crate) flaw: Option<Flaw>,
-    /// The end of a drain.
-    pub(crate) deadline: Option<Deadline>,
+    /// Why it is DOWN or in MAINT.
+    pub(crate) down: Option<Cause>,
+    /// All other causes.
+    pub(crate) causes: Vec<Cause>,
     /// True if new connections reach a server that is more than a last choice.
     pub(crate) has_successor: bool,
     /// True if the server can be asked for its running work.
     pub(crate) reports_work: bool,
 }
 
-/// Why a service prefers other servers to a server that is UP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flaw {
-    /// Its data is too old for the service.
-    Outdated,
-    /// It receives no data, but is within the service's limits.
-    Disconnected,
-    /// It has lost the writes of a cluster without roles, because it is only a last resort.
-    Demoted,
-    /// It has another role, or a lower priority.
-    Rank,
-}
-
-/// Which connections are closed before a reset, or instead of it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Closing {
-    /// Those that the server calls idle.
-    Idle,
-    /// Also silent connections that the server cannot report.
-    Quiet,
-    /// All for which the server reports no running work.
-    AllButWork,
-}
-
-/// What happens to the connections, and why.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Fate {
-    pub(crate) row: Row,
-    pub(crate) policy: DrainPolicy,
-    pub(crate) closing: Closing,
-}
-
-impl Fate {
-    pub(crate) const fn new(row: Row, policy: DrainPolicy) -> Self {
-        let closing = Closing::Idle;
-        Self {
-            row,
-            policy,
-            closing,
+/// Returns a fate for each cause, in the order of the rows. No cause changes the fate of another.
+pub(crate) fn decide(service: &Service, situation: &Situation) -> Vec<Fate> {
+    let down = situation.down.map(|cause| apply_on_down(service, cause));
+    let others = situation
+        .causes
+        .iter()
+        .map(|&cause| apply_on_change(service, cause));
+    let mut fates = Vec::from_iter(down.into_iter().chain(others));
+    let spares_work = situation.reports_work && service.route != Route::Leader;
+    for fate in &mut fates {
+        if fate.closing == Closing::AllButWork && !spares_work {
+            fate.closing = Closing::Idle;
+            fate.policy = DrainPolicy::reset_after(match fate.cause {
+                // The server works, so the work that cannot be seen gets some time.
+                Cause::Demoted => GRACE_TIME,
+                _ => FAILURE_TIME,
+            });
+        }
+        if fate.when == When::WithSuccessor && !situation.has_successor {
+            fate.policy = DrainPolicy::Keep;
         }
     }
+    if fates.is_empty() {
+        fates.push(Cause::Other.default_fate());
+    }
+    fates.sort_by_key(|fate| fate.row as u8);
+    fates
+}
 
-    /// Says what the connections do, for operators.
-    pub(crate) fn describe(self) -> String {
-        let (grace, drain) = match self.policy {
-            DrainPolicy::Keep => return "stay".to_owned(),
-            DrainPolicy::Reset => return "are reset at once".to_owned(),
-            DrainPolicy::Drain(_) => {
-                return "close when idle, and are reset at the deadline".to_owned();
-            }
-            DrainPolicy::Move { grace, drain } => (grace.as_secs(), drain.map(|it| it.as_secs())),
-        };
-        match (self.closing, drain) {
-            (Closing::AllButWork, _) if grace == 0 => "end, except for running work".to_owned(),
-            (Closing::AllButWork, _) => format!("end after {grace} s, except for running work"),
-            (_, Some(0)) => format!("are reset after {grace} s"),
-            (_, Some(drain)) => {
-                format!("close when idle after {grace} s, and are reset {drain} s later")
-            }
-            (Closing::Idle, None) => format!("close when idle after {grace} s"),
-            (Closing::Quiet, None) => format!("close when idle or quiet after {grace} s"),
-        }
+/// Says what the connections do by these fates of one row.
+fn describe(fates: impl Iterator<Item = Fate>) -> String {
+    let acting = fates.filter(|fate| fate.policy != DrainPolicy::Keep);
+    let mut texts = Vec::from_iter(acting.map(Fate::describe));
+    texts.dedup();
+    match texts.is_empty() {
+        true => Cause::Other.default_fate().describe(),
+        false => texts.join(", and "),
     }
 }
 
-/// Returns the fate of the connections by the first row that applies. A later row can only end them
-/// sooner: by a deadline, or if a setting has made the first row lenient.
-pub(crate) fn decide(service: &Service, situation: &Situation) -> Fate {
-    let fates = Row::ALL
-        .into_iter()
-        .flat_map(|row| apply(row, service, situation));
-    let fate = fates.reduce(|first, later| match first.policy.and(later.policy) {
-        policy if policy == first.policy => first,
-        policy => Fate { policy, ..later },
-    });
-    fate.unwrap_or(Fate::new(Row::Other, DrainPolicy::Keep))
-}
-
-/// Returns the fates by one row: for a server that is DOWN, and for any other reason.
-fn apply(row: Row, service: &Service, it: &Situation) -> impl Iterator<Item = Fate> {
-    use ConnectionAction::{Drain, Keep, Move, MoveIdle, Reset};
-    let after = |grace, drain| Fate::new(row, DrainPolicy::Move { grace, drain });
-    let reset_after = |time| after(time, Some(Duration::ZERO));
-    let stay = Fate::new(row, DrainPolicy::Keep);
-    let by = |action| match action {
-        Reset => Fate::new(row, DrainPolicy::Reset),
-        Drain => Fate::new(
-            row,
-            DrainPolicy::Drain(Deadline::after(service.drain_timeout)),
-        ),
-        Move if it.has_successor => {
-            let drain = service.drain_timeout.saturating_sub(GRACE_TIME);
-            after(GRACE_TIME, Some(drain.max(FAILURE_TIME)))
-        }
-        MoveIdle if it.has_successor => after(GRACE_TIME, None),
-        Keep | Move | MoveIdle => stay,
-    };
-    let stale = |action| match action {
-        MoveIdle => Fate {
-            closing: Closing::Quiet,
-            ..by(action)
-        },
-        _ => by(action),
-    };
-    let spare_work = |time| match it.reports_work {
-        true => Fate {
-            closing: Closing::AllButWork,
-            ..after(time, None)
-        },
-        false => reset_after(time),
-    };
-    let (on_change, needs_leader) = (service.on_change, service.route == Route::Leader);
-
-    let by_state = (it.down == Some(row)).then(|| match (row, service.on_down) {
-        (_, Some(on_down)) => by(on_down),
-        _ if !it.may_work => by(Reset),
-        (Row::TurnsAway, _) => stay,
-        (Row::Silent, _) if it.has_successor => reset_after(FAILURE_TIME),
-        (Row::Silent, _) => stay,
+fn apply_on_down(service: &Service, cause: Cause) -> Fate {
+    use ConnectionAction::{Drain, Move, Reset};
+    match (service.on_down, cause, service.on_change) {
+        // The time of the setting does not start again if the kind of failure changes.
+        (Some(action), ..) => replace(Cause::Down(cause.default_fate().row), action, service),
         // A spike of lag is enough for DOWN, so the grace time applies with any setting.
-        (Row::Lags, _) if matches!(on_change, Reset | Drain) => by(Move),
-        (Row::Lags, _) => stale(on_change),
-        (Row::Unfit, _) if needs_leader => reset_after(FAILURE_TIME),
-        (Row::Unfit, _) => spare_work(FAILURE_TIME),
-        _ => by(Reset),
-    });
-    let by_role = || {
-        Some(match (row, it.flaw) {
-            (Row::Lost, _) if it.has_lost && on_change == MoveIdle && !needs_leader => by(Reset),
-            (Row::Lost, _) if it.has_lost && on_change == MoveIdle => by(Move),
-            (Row::Lost, _) if it.has_lost => by(on_change),
-            (Row::Lags, Some(Flaw::Outdated)) => stale(on_change),
-            (Row::Lags, Some(Flaw::Disconnected)) if on_change == Keep => stay,
-            (Row::Lags, Some(Flaw::Disconnected)) => stale(MoveIdle),
-            (Row::Unsuited, Some(Flaw::Demoted)) if on_change == Move && it.has_successor => {
-                // Writes to two nodes conflict. The grace time is only for work that cannot be seen.
-                spare_work(if it.reports_work {
-                    Duration::ZERO
-                } else {
-                    GRACE_TIME
-                })
-            }
-            (Row::Unsuited, Some(Flaw::Demoted | Flaw::Rank)) => by(on_change),
-            (Row::Drained, _) => Fate::new(row, DrainPolicy::Drain(it.deadline?)),
-            _ => return None,
-        })
+        (None, Cause::Lags, Reset | Drain) => replace(cause, Move, service),
+        (None, ..) => apply_on_change(service, cause),
+    }
+}
+
+fn apply_on_change(service: &Service, cause: Cause) -> Fate {
+    use Cause::{Demoted, Disconnected, Lags, NotLeader, Replaced, Unsuited};
+    use ConnectionAction::{Keep, Move, MoveIdle};
+    match (cause, service.on_change) {
+        // The table is written for these defaults: that of readers, and that of Galera's writers.
+        (Replaced | Lags | Unsuited, MoveIdle) | (Demoted, Move) => cause.default_fate(),
+        // A busy writer must leave, too.
+        (NotLeader, MoveIdle) => replace(cause, Move, service),
+        (NotLeader | Replaced | Lags | Demoted | Unsuited, action) => {
+            replace(cause, action, service)
+        }
+        (Disconnected, Keep) => replace(cause, Keep, service),
+        _ => cause.default_fate(),
+    }
+}
+
+/// Returns the fate for a cause whose entry in the table is replaced by a setting.
+fn replace(cause: Cause, action: ConnectionAction, service: &Service) -> Fate {
+    let timeout = service.drain_timeout;
+    let (policy, when) = match action {
+        ConnectionAction::Reset => (DrainPolicy::Reset, When::Always),
+        ConnectionAction::Drain => (DrainPolicy::Drain(Deadline::After(timeout)), When::Always),
+        ConnectionAction::Keep => (DrainPolicy::Keep, When::Always),
+        ConnectionAction::Move => {
+            let grace = GRACE_TIME;
+            let drain = Some(timeout.saturating_sub(grace).max(FAILURE_TIME));
+            (DrainPolicy::Move { grace, drain }, When::WithSuccessor)
+        }
+        ConnectionAction::MoveIdle => (DrainPolicy::close_after(GRACE_TIME), When::WithSuccessor),
     };
-    by_state.into_iter().chain(by_role())
+    Fate {
+        policy,
+        when,
+        closing: Closing::Idle,
+        ..cause.default_fate()
+    }
 }

@@ -21,75 +21,41 @@ pub enum DrainPolicy {
 }
 
 impl DrainPolicy {
-    /// Returns the time until a drain starts, if the policy has one.
-    pub const fn grace(self) -> Option<Duration> {
+    pub const fn reset_after(grace: Duration) -> Self {
+        let drain = Some(Duration::ZERO);
+        Self::Move { grace, drain }
+    }
+
+    pub const fn close_after(grace: Duration) -> Self {
+        Self::Move { grace, drain: None }
+    }
+
+    /// Returns when the first connections end, if the policy has applied `since` this time.
+    pub fn start(self, since: Instant) -> Option<Instant> {
         match self {
-            Self::Move { grace, .. } => Some(grace),
-            Self::Keep | Self::Drain(_) | Self::Reset => None,
+            Self::Keep => None,
+            Self::Move { grace, .. } => Some(since + grace),
+            Self::Drain(_) | Self::Reset => Some(since),
         }
     }
 
-    /// Returns the policy for two reasons at once: the connections end as soon as either asks for it.
-    pub fn and(self, other: Self) -> Self {
-        match (self, other) {
-            (Self::Reset, _) | (_, Self::Reset) => Self::Reset,
-            (Self::Keep, policy) | (policy, Self::Keep) => policy,
-            (Self::Drain(first), Self::Drain(second)) => Self::Drain(first.earliest(second)),
-            (Self::Drain(deadline), Self::Move { grace, drain })
-            | (Self::Move { grace, drain }, Self::Drain(deadline)) => {
-                let timeout = drain.map(|drain| grace + drain);
-                Self::Drain(deadline.earliest(Deadline { timeout, at: None }))
-            }
-            (Self::Move { grace, drain }, Self::Move { grace: g, drain: d }) => {
-                let ends = [drain.map(|drain| grace + drain), d.map(|d| g + d)];
-                Self::Move {
-                    grace: grace.min(g),
-                    drain: ends
-                        .into_iter()
-                        .flatten()
-                        .min()
-                        .map(|end| end - grace.min(g)),
-                }
-            }
+    /// Returns when the remaining connections are reset, if the policy has applied `since` this time.
+    pub fn end(self, since: Instant) -> Option<Instant> {
+        match self {
+            Self::Keep => None,
+            Self::Move { grace, drain } => Some(since + grace + drain?),
+            Self::Drain(Deadline::After(timeout)) => Some(since + timeout),
+            Self::Drain(Deadline::At(end)) => Some(end),
+            Self::Reset => Some(since),
         }
     }
 }
 
-/// End of a drain. If it has both a timeout and an instant, the earlier one counts.
+/// End of a drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Deadline {
-    pub(crate) timeout: Option<Duration>,
-    pub(crate) at: Option<Instant>,
-}
-
-impl Deadline {
-    /// Returns a deadline whose `timeout` starts when it is first applied to a target.
-    pub const fn after(timeout: Duration) -> Self {
-        Self {
-            timeout: Some(timeout),
-            at: None,
-        }
-    }
-
-    /// Returns the deadline of an operator's command.
-    pub const fn at(instant: Instant) -> Self {
-        Self {
-            timeout: None,
-            at: Some(instant),
-        }
-    }
-
-    /// Postpones the deadline of an operator's command to `earliest`, if it is before that.
-    pub fn postpone_command(self, earliest: Instant) -> Self {
-        let at = self.at.map(|at| at.max(earliest));
-        Self { at, ..self }
-    }
-
-    /// Returns the deadline that ends with the first of the two.
-    pub fn earliest(self, other: Self) -> Self {
-        Self {
-            timeout: self.timeout.into_iter().chain(other.timeout).min(),
-            at: self.at.into_iter().chain(other.at).min(),
-        }
-    }
+pub enum Deadline {
+    /// This time after its cause has begun.
+    After(Duration),
+    /// The deadline of an operator's command.
+    At(Instant),
 }

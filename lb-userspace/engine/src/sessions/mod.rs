@@ -13,4 +13,4 @@ mod rule;
 pub use hold::{Hold, HoldPlan};
 pub use list::{SessionAnswer, SessionList};
 pub use quiet::{FlowSample, FlowWatch, LARGE_ANSWER, Silence};
-pub use rule::{CloseRule, Question, Timer};
+pub use rule::{CloseRule, Question};

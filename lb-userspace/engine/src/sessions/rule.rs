@@ -13,8 +13,14 @@ use crate::durations::{LONG_SILENCE, REQUEST_TIME, SHORT_SILENCE, STALE_SILENCE}
 pub struct CloseRule {
     /// `None` if the server cannot be asked.
     pub question: Option<Question>,
+    /// One for each cause. A connection is closed as soon as one of them allows it.
+    conditions: Vec<Condition>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Condition {
     /// For sessions about which the server says nothing.
-    pub timer: Timer,
+    timer: Timer,
     pace: Pace,
 }
 
@@ -44,7 +50,7 @@ pub struct Question {
 
 /// When a session is closed although the server has not confirmed that it is idle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Timer {
+enum Timer {
     /// Never.
     Off,
     /// In the last seconds before this deadline, at which it would be reset.
@@ -70,8 +76,7 @@ impl CloseRule {
         };
         (question.is_some() || timer != Timer::Off).then_some(Self {
             question,
-            timer,
-            pace,
+            conditions: vec![Condition { timer, pace }],
         })
     }
 
@@ -80,8 +85,10 @@ impl CloseRule {
         match quiet_time {
             QuietTime::Auto => Some(Self {
                 question,
-                timer: Timer::AfterReading(STALE_SILENCE),
-                pace: Pace::Hurried,
+                conditions: vec![Condition {
+                    timer: Timer::AfterReading(STALE_SILENCE),
+                    pace: Pace::Hurried,
+                }],
             }),
             _ => Self::new(quiet_time, question, None),
         }
@@ -92,36 +99,50 @@ impl CloseRule {
     pub fn unfit(quiet_time: QuietTime, question: Option<Question>) -> Option<Self> {
         (question.is_some() && quiet_time != QuietTime::Off).then_some(Self {
             question,
-            timer: Timer::Off,
-            pace: Pace::Unfit,
+            conditions: vec![Condition {
+                timer: Timer::Off,
+                pace: Pace::Unfit,
+            }],
         })
     }
 
     /// Returns the rule that spares the sessions in use. Between two statements, a job can have state
     /// that no server reports, such as a held cursor.
-    pub(crate) fn unhurried(mut self) -> Self {
-        self.pace = Pace::After(match self.pace {
-            Pace::After(time) => time.max(LONG_SILENCE),
-            _ => LONG_SILENCE,
-        });
-        self
+    pub(crate) fn unhurried(self) -> Self {
+        self.with_pace(|pace| match pace {
+            Pace::After(time) => Pace::After(time.max(LONG_SILENCE)),
+            _ => Pace::After(LONG_SILENCE),
+        })
     }
 
     /// Returns the rule for a pause, in which new connections wait for the open ones.
-    pub(crate) const fn hurried(mut self) -> Self {
-        if let Pace::Until(_) = self.pace {
-            self.pace = Pace::Hurried;
-        }
-        self
+    pub(crate) fn hurried(self) -> Self {
+        self.with_pace(|pace| match pace {
+            Pace::Until(_) => Pace::Hurried,
+            other => other,
+        })
     }
 
     /// Returns the rule for a rebalance that begins `now`. It closes the least used sessions first, and
     /// interrupts none.
     #[must_use]
-    pub fn for_rebalance(mut self, now: Instant) -> Self {
-        if self.pace == Pace::Hurried {
-            self.pace = Pace::Until(now + LONG_SILENCE);
+    pub fn for_rebalance(self, now: Instant) -> Self {
+        self.with_pace(|pace| match pace {
+            Pace::Hurried => Pace::Until(now + LONG_SILENCE),
+            other => other,
+        })
+    }
+
+    fn with_pace(mut self, change: impl Fn(Pace) -> Pace) -> Self {
+        for condition in &mut self.conditions {
+            condition.pace = change(condition.pace);
         }
+        self
+    }
+
+    /// Returns the rule that closes what either of two rules for the same target closes.
+    pub(crate) fn or(mut self, other: Self) -> Self {
+        self.conditions.extend(other.conditions);
         self
     }
 
@@ -143,19 +164,11 @@ impl CloseRule {
     ) -> bool {
         // A request since the question may have begun a transaction.
         let is_current = |list: &SessionList| silence.covers(list, now);
-        match self.word(now, answer, addresses, silence, is_current) {
-            Some(state) if self.pace == Pace::Unfit => !is_work(state),
-            Some(SessionState::Idle) => match self.pace {
-                Pace::After(time) => silence.time >= time,
-                Pace::Until(end) => silence.time >= silence_before(end, now),
-                Pace::Hurried | Pace::Unfit => true,
-            },
-            Some(SessionState::Unknown) => {
-                let needed = self.silence_for_timer(now, silence);
-                silence.is_answered && needed.is_some_and(|time| silence.time >= time)
-            }
-            _ => false,
-        }
+        let Some(state) = self.word(now, answer, addresses, silence, is_current) else {
+            return false;
+        };
+        let mut conditions = self.conditions.iter();
+        conditions.any(|condition| condition.permits(now, state, silence))
     }
 
     /// Returns true if a connection in steady use is closed now, by a rule that applies `since` this
@@ -168,23 +181,19 @@ impl CloseRule {
         addresses: [SocketAddr; 2],
         silence: Silence,
     ) -> bool {
-        // The time of the question counts, so that the connection ends right after an answer.
-        let is_due = |list: &SessionList| match (self.pace, self.timer) {
-            (Pace::Unfit, _) => true,
-            _ if now >= list.asked + REQUEST_TIME => false,
-            (Pace::Hurried, _) if list.asked >= since + REQUEST_TIME => true,
-            (_, Timer::Before(deadline)) => silence_before(deadline, list.asked) == SHORT_SILENCE,
-            _ => false,
-        };
-        match self.word(now, answer, addresses, silence, is_due) {
-            Some(state) if self.pace == Pace::Unfit => !is_work(state),
-            state => state == Some(SessionState::Idle),
-        }
+        self.conditions.iter().any(|condition| {
+            let is_due = |list: &SessionList| condition.interrupts(now, since, list.asked);
+            match self.word(now, answer, addresses, silence, is_due) {
+                Some(state) if condition.pace == Pace::Unfit => !is_work(state),
+                state => state == Some(SessionState::Idle),
+            }
+        })
     }
 
     /// Returns true if a pause need not wait for a session in this state, however much it is used.
     pub fn ends_soon(&self, state: SessionState) -> bool {
-        self.pace == Pace::Hurried && state == SessionState::Idle
+        let mut conditions = self.conditions.iter();
+        conditions.any(|condition| condition.pace == Pace::Hurried) && state == SessionState::Idle
     }
 
     /// Returns what the server says about a connection, or `None` if the next answer must decide.
@@ -211,6 +220,54 @@ impl CloseRule {
         state.max(Some(SessionState::Unknown))
     }
 
+    /// Returns the time until the connections need another sample. Each answer needs one, too.
+    pub fn next_sample(&self, now: Instant) -> Option<Duration> {
+        let conditions = self.conditions.iter();
+        conditions
+            .filter_map(|condition| condition.next_sample(now))
+            .min()
+    }
+
+    /// Returns the time until the next question, in a drain of this `age`. Most sessions are closed
+    /// after a few questions, and the others can stay for hours.
+    pub fn next_question(&self, now: Instant, age: Duration) -> Duration {
+        let interval = (age / 50).min(LONG_SILENCE / 2);
+        let last_steps = self
+            .conditions
+            .iter()
+            .map(|condition| condition.until_last_step(now));
+        last_steps.fold(interval, Duration::min)
+    }
+}
+
+impl Condition {
+    /// Returns true if a silent session in this state may be closed.
+    fn permits(&self, now: Instant, state: SessionState, silence: Silence) -> bool {
+        match (state, self.pace) {
+            (_, Pace::Unfit) => !is_work(state),
+            (SessionState::Idle, Pace::After(time)) => silence.time >= time,
+            (SessionState::Idle, Pace::Until(end)) => silence.time >= silence_before(end, now),
+            (SessionState::Idle, Pace::Hurried) => true,
+            (SessionState::Unknown, _) => {
+                let needed = self.silence_for_timer(now, silence);
+                silence.is_answered && needed.is_some_and(|time| silence.time >= time)
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns true if an answer decides about connections in steady use. The time at which the server
+    /// was `asked` counts, so that a connection ends right after an answer.
+    fn interrupts(&self, now: Instant, since: Instant, asked: Instant) -> bool {
+        match (self.pace, self.timer) {
+            (Pace::Unfit, _) => true,
+            _ if now >= asked + REQUEST_TIME => false,
+            (Pace::Hurried, _) if asked >= since + REQUEST_TIME => true,
+            (_, Timer::Before(deadline)) => silence_before(deadline, asked) == SHORT_SILENCE,
+            _ => false,
+        }
+    }
+
     /// Returns the silence that the timer asks for, or `None` if it does not run.
     fn silence_for_timer(&self, now: Instant, silence: Silence) -> Option<Duration> {
         match self.timer {
@@ -223,8 +280,7 @@ impl CloseRule {
         }
     }
 
-    /// Returns the time until the connections need another sample. Each answer needs one, too.
-    pub fn next_sample(&self, now: Instant) -> Option<Duration> {
+    fn next_sample(&self, now: Instant) -> Option<Duration> {
         let interval =
             |time: Duration| (time / 5).clamp(Duration::from_millis(2), Duration::from_millis(100));
         match self.timer {
@@ -232,13 +288,6 @@ impl CloseRule {
             Timer::After(time) | Timer::AfterReading(time) => Some(interval(time)),
             Timer::Before(_) => Some(self.until_last_step(now).max(interval(SHORT_SILENCE))),
         }
-    }
-
-    /// Returns the time until the next question, in a drain of this `age`. Most sessions are closed
-    /// after a few questions, and the others can stay for hours.
-    pub fn next_question(&self, now: Instant, age: Duration) -> Duration {
-        let interval = (age / 50).min(LONG_SILENCE / 2);
-        interval.min(self.until_last_step(now))
     }
 
     fn until_last_step(&self, now: Instant) -> Duration {

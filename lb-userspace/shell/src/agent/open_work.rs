@@ -40,7 +40,7 @@ impl MainLoop {
         let installed = agent.installed().targets.iter();
         let mut targets = BTreeMap::new();
         for (&id, _) in installed.filter(|(_, target)| addresses.contains(&target.listen)) {
-            let rule = agent.close_rule(id, None);
+            let rule = agent.close_rule(id);
             let target = TargetSessions {
                 asker: rule.as_ref().and_then(|rule| self.asker(rule)),
                 unasked: agent.unasked_sessions(id),

@@ -1,7 +1,8 @@
 //! Ways to break a rule of a balancer, for the tests that show that the checker can fail. They change
 //! what the engine reads, or what becomes of its actions.
 
-use lb_engine::sessions::{CloseRule, Timer};
+use lb_config::QuietTime;
+use lb_engine::sessions::CloseRule;
 use lb_engine::{Event, Outcome, Role};
 
 use crate::{Time, seconds};
@@ -41,7 +42,8 @@ impl Sabotage {
     /// Changes a rule on its way to the data path.
     pub fn distort_rule(self, rule: &mut CloseRule) {
         if self == Self::TrustsTimer {
-            (rule.question, rule.timer) = (None, Timer::After(seconds(1)));
+            *rule =
+                CloseRule::new(QuietTime::After(seconds(1)), None, None).expect("it has a timer");
         }
     }
 

@@ -1,11 +1,11 @@
 //! From the result of a check to the row of the table, and to the end of the connections.
 
 use lb_config::Evidence::{self, Claim, Election, Lock};
-use lb_config::QuietTime;
+use lb_config::{QuietTime, SessionState};
 
 use super::clusters::config_with;
 use super::*;
-use crate::sessions::CloseRule;
+use crate::sessions::{CloseRule, SessionAnswer, SessionList, Silence};
 use crate::{CheckReport, Outcome};
 
 type Fault = (Response, fn(&mut CheckReport));
@@ -131,7 +131,7 @@ fn a_read_only_primary_is_the_last_resort_for_reads_until_it_has_a_successor() {
 fn a_desynced_node_keeps_the_writes_for_a_short_time_and_its_writers_then_follow() {
     const SYNCED: Fault = (Replica(None), |it| it.role = None);
     const DESYNCED: Fault = (Timeout, |it| it.outcome = Outcome::LastResort);
-    for (afterwards, second) in [(DESYNCED, 19), (SYNCED, 29)] {
+    for (afterwards, second) in [(DESYNCED, 19), (SYNCED, 30)] {
         let mut config = config(&[Service {
             algorithm: Algorithm::First,
             failback: false,
@@ -148,5 +148,69 @@ fn a_desynced_node_keeps_the_writes_for_a_short_time_and_its_writers_then_follow
         test.suffer(1, DESYNCED, 1);
         assert_eq!(test.writer(), Some(2));
         assert_eq!(test.second_of_reset(WRITE, 1, afterwards), Some(second));
+    }
+}
+
+impl TestAgent {
+    /// Returns the seconds from the next check until a quiet session in this state is closed.
+    fn second_of_close(&mut self, number: u8, fault: Fault, state: SessionState) -> Option<u64> {
+        const SOURCE: &str = "10.0.0.5:7";
+        let id = self.id(READ, number);
+        let mut rules = BTreeMap::new();
+        (0..60).find(|_| {
+            for action in self.suffer(number, fault, 1) {
+                if let Action::CloseSessions(new) = action {
+                    rules = new;
+                }
+            }
+            let answer = SessionAnswer {
+                list: Some(SessionList::new(self.now, [(SOURCE, state)], 1).into()),
+                ..SessionAnswer::default()
+            };
+            let silence = Silence::after_answer(Duration::from_millis(600));
+            let addresses = [SOURCE.parse().unwrap(); 2];
+            let rule = rules.get(&id);
+            rule.is_some_and(|rule| rule.permits(self.now, Some(&answer), addresses, silence))
+        })
+    }
+}
+
+const OVER_LIMIT: Fault = (Replica(Some(5)), |it| {
+    it.role.as_mut().unwrap().lag = Some(999)
+});
+
+fn limit_lag(config: &mut Config) {
+    config
+        .pools
+        .get_mut("kv")
+        .unwrap()
+        .role
+        .as_mut()
+        .unwrap()
+        .max_lag = Some(100);
+}
+
+#[test]
+fn a_long_drain_keeps_no_readers_on_a_lagging_replica() {
+    for (fault, second) in [
+        (BEHIND, Some(22)),
+        (OVER_LIMIT, Some(20)),
+        (plain(Replica(Some(5))), None),
+    ] {
+        let mut test = start(Lock);
+        let mut config = test.agent.config().clone();
+        drain_server(&mut config, 2, test.now, Duration::from_mins(10));
+        for number in [2, 3] {
+            test.handle(with_lag(
+                checked(test.now, number, Replica(Some(5))),
+                Some(0),
+            ));
+        }
+        if second.is_some() {
+            limit_lag(&mut config);
+        }
+        test.configure(config);
+        let closed = test.second_of_close(2, fault, SessionState::Unknown);
+        assert_eq!(closed, second);
     }
 }

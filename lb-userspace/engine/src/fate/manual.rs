@@ -1,0 +1,39 @@
+//! Writes the table for `docs/guides/clusters.md`.
+
+use lb_config::Service;
+
+use super::{Cause, Fate, Row, When, describe};
+
+/// The causes of each line, and examples of them.
+#[rustfmt::skip]
+pub(super) const LINES: &[(&[Cause], &str)] = &[
+    (&[Cause::NotLeader], "another server has the writes; it says that it follows; it belongs to another cluster"),
+    (&[Cause::Down(Row::Refuses)], "its process has ended"),
+    (&[Cause::TurnsAway], "it is full, or rejects the login of the checks"),
+    (&[Cause::Silent], "a timeout or no route, at the port for clients"),
+    (&[Cause::Lags], "it is over `max_lag` or Patroni's limit; its replication is stopped or disconnected"),
+    (&[Cause::Unfit], "it shuts down, or is cut off from its cluster; only its separate check port fails"),
+    (&[Cause::Unsuited], "a replica was promoted, or fails the `replica` test; a better server is back"),
+    (&[Cause::Removed(Service::DRAIN_TIMEOUT)], "`lb drain`, `lb pause --drain`, a reload"),
+    (&[Cause::Other], "it has failed a single check, or has the weight 0"),
+];
+
+/// Returns the table of open connections, in Markdown.
+#[must_use]
+pub fn table_of_open_connections() -> String {
+    let mut text =
+        "| row | the server | for example | its connections | if no other server can take them |\n\
+        |---|---|---|---|---|\n"
+            .to_owned();
+    for (causes, example) in LINES {
+        let Fate { row, when, .. } = causes[0].default_fate();
+        let fate = describe(causes.iter().map(|cause| cause.default_fate()));
+        let alone = match when {
+            When::Always => "the same",
+            When::WithSuccessor => "stay",
+        };
+        let (number, cause) = (row as u8, row.cause());
+        text += &format!("| {number} | {cause} | {example} | {fate} | {alone} |\n");
+    }
+    text
+}
