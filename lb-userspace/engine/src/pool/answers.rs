@@ -189,7 +189,10 @@ impl Pool {
         let confirmed = confirmed.or(old
             .as_ref()
             .map(|old| old.confirmed_after(&report, has_writes)));
-        let ascent = old.as_ref().map(|old| old.ascent).unwrap_or_default();
+        let mut ascent = old.as_ref().map(|old| old.ascent).unwrap_or_default();
+        if member.has_restarted {
+            ascent.replicated = None;
+        }
         // The first checks show one moment, in whichever order their answers arrive.
         let is_first = member.is_unchecked() && !self.leadership.first_checks_done;
         let arrival = if is_first {

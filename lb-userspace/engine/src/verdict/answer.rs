@@ -29,6 +29,9 @@ pub(crate) struct Ascent {
     followed: Option<Instant>,
     /// When its first claim after that arrived.
     claimed: Option<Instant>,
+    /// When it was last asked, and was a read-only replica. A restart clears this, because it can make a
+    /// server writable by accident.
+    pub(crate) replicated: Option<Instant>,
 }
 
 impl Ascent {
@@ -42,6 +45,7 @@ impl Ascent {
             (Role::Replica, _) | (_, true) => Self {
                 followed: Some(asked),
                 claimed: None,
+                replicated: (report.role == Role::Replica).then_some(asked),
             },
             (Role::Unknown, false) => self,
         }

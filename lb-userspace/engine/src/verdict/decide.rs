@@ -188,8 +188,10 @@ impl Decision<'_> {
         }
         let leader = self.leader?;
         if has_led {
-            // Only a term can show that a lone rival has the newer data.
-            let is_proven = !facts.is_lone_rival(leader) || facts.term(leader) > facts.term(index);
+            // Only a term or a promotion can show that a lone rival has the newer data.
+            let is_proven = !facts.is_lone_rival(leader)
+                || facts.term(leader) > facts.term(index)
+                || facts.was_just_promoted(leader);
             return replaced_by(facts.claim(leader)).filter(|_| is_proven);
         }
         self.note_beside(index, self.leader_since(index)?, &verdict.reason)

@@ -37,6 +37,8 @@ pub(crate) const STEADY_TIME: Duration = Duration::from_secs(2);
 /// How long a plain balancer needs to notice a change. After this time, an isolated leader has stepped
 /// down, a restarted one is back, and a peer has noticed that its leader is gone.
 pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(7);
+/// The steps of a switchover by hand follow each other within this time.
+pub(crate) const SWITCHOVER_TIME: Duration = Duration::from_mins(1);
 
 /// The leader of a pool, as balancers report it to each other.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

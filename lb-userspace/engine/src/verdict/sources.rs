@@ -4,9 +4,9 @@ use std::cmp::Ordering;
 
 use lb_config::Evidence;
 
-use super::Link;
 use super::answer::Answer;
 use super::case::{Facts, Origin};
+use super::{Link, SWITCHOVER_TIME};
 use crate::event::Role;
 use crate::record::Promotion;
 
@@ -49,6 +49,15 @@ impl Facts<'_> {
     /// Returns true for the last leader while it has the source with which it may lead.
     pub(super) fn leads_with_source(&self, index: usize) -> bool {
         self.last_leader == Some(index) && self.record.leads_with_source
+    }
+
+    /// Returns true if a server was still a read-only replica shortly before the last leader stopped. A
+    /// replica that was detached days ago must not depose a primary that restarts.
+    pub(super) fn was_just_promoted(&self, index: usize) -> bool {
+        let replicated = self
+            .present(index)
+            .and_then(|answer| answer.ascent.replicated);
+        replicated.is_some_and(|at| Some(at + SWITCHOVER_TIME) >= self.last_led)
     }
 
     /// Returns true if a server accepts writes, but has not been promoted.

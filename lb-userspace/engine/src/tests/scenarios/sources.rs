@@ -20,8 +20,27 @@ enum Says {
     /// It is read-only, and has no source.
     Locked,
     Gone,
+    /// It refuses one check.
+    Restarts,
+    /// All servers repeat their last answers for these seconds.
+    Stays(u64),
 }
-use Says::{Calling, Gone, Locked, Primary, ReadOnly, Stopped, Writable};
+use Says::{Calling, Gone, Locked, Primary, ReadOnly, Restarts, Stays, Stopped, Writable};
+
+impl TestAgent {
+    fn repeat_answers(&mut self, seconds: u64) {
+        let end = self.now + Duration::from_secs(seconds);
+        while self.now < end {
+            for number in 1..=3 {
+                let member = &self.agent.pools["kv"].members[usize::from(number) - 1];
+                let (last, _) = member.last_check.clone().unwrap();
+                self.answer(number, Refused, |report| {
+                    (report.outcome, report.role) = (last.outcome, last.role.clone());
+                });
+            }
+        }
+    }
+}
 
 fn writer_after(answers: &[(u8, Says)]) -> Option<u8> {
     agent_after(answers).writer()
@@ -33,6 +52,14 @@ fn agent_after(answers: &[(u8, Says)]) -> TestAgent {
         let (response, source) = match says {
             Gone => {
                 test.fail(number, Refused);
+                continue;
+            }
+            Restarts => {
+                test.check(number, Refused);
+                continue;
+            }
+            Stays(seconds) => {
+                test.repeat_answers(seconds);
                 continue;
             }
             Primary => (Leader(None), None),
@@ -205,4 +232,33 @@ fn a_lone_server_with_an_unknown_source_needs_a_command() {
     assert!(test.problem().unwrap().contains("lb accept kv/n1"));
     accept(&mut test, 1).unwrap();
     assert_eq!(test.writer(), Some(1));
+}
+
+const HEALTHY: [(u8, Says); 3] = [(1, Primary), (2, ReadOnly(1)), (3, ReadOnly(1))];
+
+#[test]
+fn only_a_recent_promotion_keeps_the_writes_from_a_restarted_primary() {
+    for (before, seconds, writer) in [
+        (ReadOnly(1), 2, 2),
+        (ReadOnly(1), 55, 2),
+        (ReadOnly(1), 65, 1),
+        (Restarts, 2, 1),
+        (Writable(1), 65, 1),
+    ] {
+        let mut answers = HEALTHY.to_vec();
+        answers.extend([
+            (2, before),
+            (2, Primary),
+            (2, Stays(seconds)),
+            (1, Gone),
+            (2, Stays(10)),
+        ]);
+        assert_eq!(writer_after(&answers), Some(2));
+        answers.extend([(1, Primary), (1, Stays(10))]);
+        assert_eq!(
+            writer_after(&answers),
+            Some(writer),
+            "{before:?}, {seconds} s"
+        );
+    }
 }
