@@ -15,7 +15,7 @@ use crate::server::agent_check::{AgentCheckState, OperationalState};
 use crate::server::circuit::Circuit;
 use crate::server::health::{Evidence, Phase};
 use crate::server::slow_start::SlowStart;
-use crate::verdict::answer::{Age, Answer};
+use crate::verdict::answer::{Age, Answer, FormerSource};
 use crate::verdict::parts::Company;
 use crate::verdict::{Reason, Usability, Verdict};
 
@@ -69,6 +69,7 @@ pub struct Member {
     pub(crate) answer: Option<Answer>,
     /// True if its process has ended since its last claim.
     pub(crate) has_restarted: bool,
+    pub(crate) former_source: Option<FormerSource>,
     pub(crate) company: Company,
     /// True if the pool's names have moved away from its cluster.
     pub(crate) is_left_behind: bool,
@@ -132,6 +133,7 @@ impl Member {
             watch: None,
             answer: None,
             has_restarted: false,
+            former_source: None,
             company: Company::default(),
             is_left_behind: false,
             verdict: Verdict::NONE,

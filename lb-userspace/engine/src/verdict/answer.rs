@@ -22,6 +22,13 @@ pub(crate) struct Answer {
     pub(crate) ascent: Ascent,
 }
 
+/// The last server from which a server has stopped replicating.
+#[derive(Clone, Debug)]
+pub(crate) struct FormerSource {
+    pub(crate) node: String,
+    pub(crate) left_at: Instant,
+}
+
 /// The times between which a server has gone from following to leading.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Ascent {

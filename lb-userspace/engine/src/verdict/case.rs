@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use lb_config::{Evidence, ServerName};
 
-use super::answer::{Age, Answer};
+use super::answer::{Age, Answer, FormerSource};
 use super::parts::Company;
 use super::sentinels::{Sentinels, Vote};
 use crate::event::Role;
@@ -48,6 +48,7 @@ pub(crate) struct Voice<'a> {
     pub(crate) may_serve: bool,
     pub(crate) answer: Option<&'a Answer>,
     pub(crate) word: Option<&'a Word>,
+    pub(crate) former_source: Option<&'a FormerSource>,
     pub(crate) company: Company,
     /// The balancer whose word stands in `answer`, because this one gets no answer.
     pub(crate) heard_by: Option<IpAddr>,

@@ -190,6 +190,7 @@ impl Facts<'_> {
             // Replicas may follow either server of a pair, also while the passive one is being repaired.
             is_backed: self.is_backed(index)
                 && !self.is_newcomer(index)
+                && !self.is_detached_relay(index)
                 && !is_paired
                 && !feeds_leader
                 && !self.is_built_beside(index),

@@ -60,6 +60,22 @@ impl Facts<'_> {
         replicated.is_some_and(|at| Some(at + SWITCHOVER_TIME) >= self.last_led)
     }
 
+    /// Returns true for a former replica of the writer that only has the followers that it already had, as
+    /// a relay under repair has. In a switchover, some followers leave the writer.
+    pub(super) fn is_detached_relay(&self, index: usize) -> bool {
+        let left_writer_at = |server: usize| {
+            let former = self.servers[server].former_source?;
+            self.has_node(self.writer?, &former.node)
+                .then_some(former.left_at)
+        };
+        let Some(detached_at) = left_writer_at(index) else {
+            return false;
+        };
+        let followers = self.all().filter(|&other| self.follows(other, index));
+        let mut moves = followers.filter_map(left_writer_at);
+        self.term(index).is_none() && !moves.any(|at| at + SWITCHOVER_TIME >= detached_at)
+    }
+
     /// Returns true if a server accepts writes, but has not been promoted.
     pub(super) fn is_writable_replica(&self, index: usize) -> bool {
         let (voice, has_led) = (&self.servers[index], self.last_leader == Some(index));

@@ -9,6 +9,7 @@ use crate::action::{Action, Notice};
 use crate::event::{Role, RoleReport};
 use crate::pool::Pool;
 use crate::record::{Claim, Record, Word};
+use crate::verdict::answer::FormerSource;
 use crate::verdict::{Note, Reason, Ruling};
 
 impl Pool {
@@ -44,8 +45,14 @@ impl Pool {
         // After a restart, MySQL only knows its source when it has reached it.
         let knows_source = report.leader.is_some() || !report.is_disconnected;
         let has_led = self.record.leader.as_ref() == Some(&member.server.name);
-        if has_led && knows_source && self.word_mut(index).source != report.leader {
-            self.record.leads_with_source = false;
+        if knows_source && self.word_mut(index).source != report.leader {
+            if has_led {
+                self.record.leads_with_source = false;
+            }
+            if let Some(node) = self.word_mut(index).source.clone() {
+                let left_at = answer.asked;
+                self.members[index].former_source = Some(FormerSource { node, left_at });
+            }
         }
         self.members[index].has_restarted = false;
         let word = self.word_mut(index);

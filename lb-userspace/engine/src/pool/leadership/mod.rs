@@ -328,6 +328,7 @@ impl Pool {
                 ),
                 answer: member.answer.as_ref().filter(|_| !is_excluded),
                 word,
+                former_source: member.former_source.as_ref(),
                 company: member.company,
                 heard_by: None,
                 has_writes_since: has_writes.then(|| self.record.since_unix_ms.unwrap_or(u64::MAX)),

@@ -97,6 +97,7 @@ fn unknown_server<'a>(address: SocketAddr) -> Voice<'a> {
         may_serve: false,
         answer: None,
         word: None,
+        former_source: None,
         company: Company::default(),
         heard_by: None,
         has_writes_since: None,

@@ -262,3 +262,17 @@ fn only_a_recent_promotion_keeps_the_writes_from_a_restarted_primary() {
         );
     }
 }
+
+#[test]
+fn a_former_replica_only_outranks_the_writer_by_followers_that_have_just_left_it() {
+    let reset = [(2, Primary), (2, Stays(10))];
+    let chain = [(1, Primary), (2, Writable(1)), (3, ReadOnly(2))];
+    assert_eq!(writer_after(&[&chain[..], &reset].concat()), Some(1));
+    for (seconds, writer) in [(5, 2), (65, 1)] {
+        let moved = [(3, ReadOnly(2)), (3, Stays(seconds))];
+        assert_eq!(
+            writer_after(&[&HEALTHY[..], &moved, &reset].concat()),
+            Some(writer)
+        );
+    }
+}
