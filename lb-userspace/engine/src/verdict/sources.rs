@@ -25,7 +25,7 @@ impl Facts<'_> {
     }
 
     /// Returns true if a server replicates from one that the pool does not have.
-    fn has_unknown_source(&self, index: usize) -> bool {
+    pub(super) fn has_unknown_source(&self, index: usize) -> bool {
         let report = self.present(index).map(|answer| &answer.report);
         let source = report.and_then(|report| report.leader.as_ref());
         source.is_some_and(|node| !self.all().any(|other| self.has_node(other, node)))

@@ -60,7 +60,10 @@ impl Facts<'_> {
         let has_risen = self.servers[index]
             .answer
             .is_some_and(|answer| answer.ascent.has_followed());
-        let dissenters = self.members().filter(|&other| self.dissents(other, index));
+        // A service may call its leader by a name that no check reads, such as its Raft address.
+        let dissenters = self
+            .members()
+            .filter(|&other| self.dissents(other, index) && !self.has_unknown_source(other));
         let followers = self.members().filter(|&other| self.follows(other, index));
         (self.evidence, self.cluster(index)) == (Some(Evidence::Election), None)
             && !has_risen

@@ -135,3 +135,20 @@ fn followers_that_only_fail_the_leaders_path_are_no_trouble() {
         );
     }
 }
+
+#[test]
+fn followers_only_vote_against_a_leader_if_they_name_another_server() {
+    for (named, writer) in [("10.0.0.11:4321", Some(1)), ("n3", None)] {
+        for term in [None, Some(5)] {
+            let mut test = start(|role| role.evidence = Evidence::Raft);
+            for (number, response) in [(1, Leader(term)), (2, Replica(term))] {
+                test.answer(number, response, |report| {
+                    let role = report.role.as_mut().unwrap();
+                    (role.node_id, role.leader) = (Some(format!("n{number}")), Some(named.into()));
+                });
+            }
+            test.check(3, Timeout);
+            assert_eq!(test.writer(), writer, "{named}, {term:?}");
+        }
+    }
+}
