@@ -479,6 +479,9 @@ pub struct RoleReport {
     pub has_both_roles: bool,
     /// True if it says that it does not lead, and has no way to say that it follows.
     pub may_follow: bool,
+    /// True if it may only lack a role because the request has failed. The engine sets this, because it
+    /// knows the earlier answers.
+    pub is_error: bool,
     /// True if it has no connection to the server from which it replicates.
     pub is_disconnected: bool,
     /// If the reported term is not a number, the beginning of the reported text.

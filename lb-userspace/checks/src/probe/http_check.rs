@@ -199,7 +199,7 @@ async fn find_first_role(
         let has_role = answer.status == StatusCode::OK && unmet_condition.is_none();
         let reported_role = if has_role { page_role } else { Role::Unknown };
         found.read(peer, &answer_content);
-        let lacks_path = page_role == Role::Replica && answer.status == StatusCode::NOT_FOUND;
+        let lacks_path = page_role == Role::Replica && answer.status.is_client_error();
         found.role = Some(RoleReport {
             may_follow: lacks_path || !has_role && !check.finds_replicas(),
             ..role_report::parse(peer, check, reported_role, &answer.headers, &answer_content)

@@ -34,11 +34,13 @@ impl Pool {
     }
 
     /// Returns the answer in a check, if it has one.
-    pub(super) fn answer_in(&self, report: &CheckReport) -> Option<RoleReport> {
+    pub(super) fn answer_in(&self, index: usize, report: &CheckReport) -> Option<RoleReport> {
         let has_identity = report.outcome.passed() || report.identity != Identity::default();
         let without_role =
             (self.is_cluster() && !self.has_roles() && has_identity).then(RoleReport::default);
-        report.role.clone().or(without_role)
+        let mut answer = report.role.clone().or(without_role)?;
+        answer.is_error = answer.role == Role::Unknown && self.members[index].is_error(report);
+        Some(answer)
     }
 
     /// Stores the answer in a check. Returns the servers that need another check.
@@ -48,7 +50,7 @@ impl Pool {
         index: usize,
         report: &CheckReport,
     ) -> Vec<usize> {
-        let (role, member) = (self.answer_in(report), &mut self.members[index]);
+        let (role, member) = (self.answer_in(index, report), &mut self.members[index]);
         member.company.record_check(report);
         // Without checks, a restart leaves no trace.
         member.has_restarted |= report.service_port_refuses()
@@ -222,7 +224,7 @@ impl Pool {
         let member = &self.members[index];
         let denial = member
             .present_role()
-            .filter(|last| last.role == Role::Unknown);
+            .filter(|last| last.role == Role::Unknown && !last.is_error);
         match self.is_raft() {
             // No Raft node starts as the leader, and its election can fall between two checks.
             true => denial.is_some() || member.has_restarted && !self.is_working(),

@@ -22,6 +22,9 @@ use crate::verdict::{Reason, Usability, Verdict};
 /// Why a server with `is_leaving` is drained.
 pub(crate) const LEAVING: &str = "its pod is terminating or not ready";
 
+/// An HTTP status in this many checks in a row is no accident.
+const LASTING_CHECKS: u32 = 3;
+
 /// What shows that a server can work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Proof {
@@ -54,6 +57,8 @@ pub struct Member {
     pub(crate) failing_tests: Vec<(Arc<ReplicaTest>, u32)>,
     /// Last check, and when it ended.
     pub last_check: Option<(CheckReport, Instant)>,
+    /// How many checks in a row have had the HTTP status of the last one.
+    same_status: u32,
     /// Values from its agent check.
     pub agent_check: AgentCheckState,
     /// Why the last agent check failed.
@@ -126,6 +131,7 @@ impl Member {
             passed_tests: Vec::new(),
             failing_tests: Vec::new(),
             last_check: None,
+            same_status: 0,
             agent_check: AgentCheckState::default(),
             agent_check_error: None,
             circuit: Circuit::default(),
@@ -199,6 +205,33 @@ impl Member {
             *failures_left -= 1;
             *failures_left > 0 && !passed.contains(test)
         });
+    }
+
+    /// Stores a check as the last one.
+    pub(crate) fn set_last_check(&mut self, report: CheckReport, now: Instant) {
+        self.same_status = self.count_status(&report);
+        self.last_check = Some((report, now));
+    }
+
+    /// Returns how many checks in a row, including a new one, have had its HTTP status.
+    fn count_status(&self, report: &CheckReport) -> u32 {
+        match &self.last_check {
+            Some((last, _)) if last.http_status == report.http_status => {
+                self.same_status.saturating_add(1)
+            }
+            _ => 1,
+        }
+    }
+
+    /// Returns true if the status of a new check says nothing about the server's role.
+    pub(crate) fn is_error(&self, report: &CheckReport) -> bool {
+        match report.http_status {
+            None | Some(200 | 503) => false,
+            Some(401 | 403 | 408 | 500..) => true,
+            // The followers of orchestrator answer 404, and those of Vault 429 or 473. But so does a
+            // leader that is overloaded for a moment.
+            Some(_) => self.count_status(report) < LASTING_CHECKS,
+        }
     }
 
     /// Returns true until the first check has ended.

@@ -29,7 +29,7 @@ impl Pool {
     ) -> Option<CheckReport> {
         let index = self.index_of(name)?;
         self.add_lag(index, &mut report);
-        let (role, member) = (self.answer_in(&report), &self.members[index]);
+        let (role, member) = (self.answer_in(index, &report), &self.members[index]);
         let is_unchanged = member.keeps_health(&report)
             && self.repeats_answer(index, &report, role.as_ref())
             && self.is_settled(index)
@@ -54,7 +54,7 @@ impl Pool {
         let member = &mut self.members[index];
         member.last_checked = now;
         member.check_requested = false;
-        member.last_check = Some((report, now));
+        member.set_last_check(report, now);
         None
     }
 
@@ -163,7 +163,7 @@ impl Pool {
         let missing = evidence.is_none().then(|| (index, report.detail.clone()));
         let member = &mut self.members[index];
         if has_answer || !member.is_unchecked() {
-            member.last_check = Some((report, now));
+            member.set_last_check(report, now);
             member.first_check_error = None;
         } else {
             member.first_check_error = Some(report.detail);

@@ -44,7 +44,7 @@ pub(crate) struct Ascent {
 impl Ascent {
     /// Returns the times after a report that was requested at `asked`, and has arrived `now`.
     pub(crate) fn after(self, report: &RoleReport, asked: Instant, now: Instant) -> Self {
-        match (report.role, report.may_follow) {
+        match (report.role, report.may_follow && !report.is_error) {
             (Role::Leader, _) => Self {
                 claimed: self.claimed.or(Some(now)),
                 ..self
@@ -113,6 +113,7 @@ impl Answer {
                 report.term,
                 report.has_both_roles,
                 report.may_follow,
+                report.is_error,
                 report.is_disconnected,
                 ids,
             )

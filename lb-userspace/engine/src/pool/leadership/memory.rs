@@ -31,7 +31,7 @@ impl Pool {
         };
         let (report, has_restarted) = (&answer.report, member.has_restarted);
         // A server that is starting may have an identity that it does not keep.
-        let has_claim = report.role != Role::Unknown || has_passed;
+        let has_claim = report.role != Role::Unknown || has_passed && !report.is_error;
         let has_sources = self.evidence() == Some(Evidence::Claim);
         if !has_claim && (!has_sources || self.word(index).is_none()) {
             return;

@@ -152,3 +152,33 @@ fn followers_only_vote_against_a_leader_if_they_name_another_server() {
         }
     }
 }
+
+#[test]
+fn only_503_or_a_lasting_status_shows_that_a_raft_leader_has_stepped_down() {
+    let cases = [
+        (503, 1, true),
+        (500, 1, false),
+        (502, 9, false),
+        (429, 2, false),
+        (404, 3, true),
+        (429, 3, true),
+        (473, 3, true),
+    ];
+    for (status, checks, has_stepped_down) in cases {
+        for (successor, otherwise) in [(LEADS, Some(2)), (Refused, None)] {
+            let mut test = start(|role| role.evidence = Evidence::Raft);
+            expect(
+                &mut test,
+                &[
+                    ([LEADS, NotLeader, NotLeader], 2, Some(1)),
+                    ([LEADS, LEADS, NotLeader], 2, Some(2)),
+                ],
+            );
+            for _ in 0..checks {
+                test.answer(1, NotLeader, |report| report.http_status = Some(status));
+            }
+            let writer = if has_stepped_down { Some(1) } else { otherwise };
+            expect(&mut test, &[([LEADS, successor, NotLeader], 2, writer)]);
+        }
+    }
+}
