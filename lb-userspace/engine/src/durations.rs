@@ -6,6 +6,9 @@ use std::time::Duration;
 /// Patroni needs longer to replace a leader whose daemon has died.
 pub const FAILURE_TIME: Duration = Duration::from_secs(10);
 
+/// Within this time, a server that is in touch with its cluster has learned of an election.
+pub const ELECTION_TIME: Duration = Duration::from_secs(2);
+
 /// How long the connections of a working server stay while a better server exists. An election and a
 /// spike of lag end sooner.
 pub const GRACE_TIME: Duration = Duration::from_secs(20);

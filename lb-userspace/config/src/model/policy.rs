@@ -224,13 +224,13 @@ impl ConnectionAction {
     /// a reset of readers.
     pub(crate) const fn default_on_change(
         route: Route,
-        has_system: bool,
+        is_known_system: bool,
         (has_max_lag, has_own_max_lag): (bool, bool),
     ) -> Self {
         match route {
             Route::Leader => Self::Reset,
             Route::Replicas | Route::ReplicasFirst | Route::Any if has_own_max_lag => Self::Move,
-            Route::Replicas | Route::ReplicasFirst if has_system => Self::MoveIdle,
+            Route::Replicas | Route::ReplicasFirst if is_known_system => Self::MoveIdle,
             Route::Any if has_max_lag => Self::MoveIdle,
             Route::Replicas | Route::ReplicasFirst | Route::Any | Route::LeaderFirst => Self::Keep,
         }

@@ -109,6 +109,7 @@ pub(super) fn read(
     let parsed_pool = parsed_pool.and_then(|(pools, name)| pools.get(name.get_ref()));
     let has_system = parsed_pool.is_some_and(|parsed| parsed.has_system);
     let role = parsed_pool.and_then(|parsed| parsed.pool.role.as_ref());
+    let is_raft = role.is_some_and(|role| role.evidence == crate::Evidence::Raft);
     let has_max_lag = role.is_some_and(|role| role.max_lag.is_some());
     let has_own_max_lag = has_max_lag && parsed_pool.is_some_and(|parsed| parsed.has_own_max_lag);
     let has_sessions = parsed_pool.is_some_and(|parsed| parsed.pool.sessions.is_some());
@@ -154,7 +155,7 @@ pub(super) fn read(
                 .collect(),
             on_change: on_change.unwrap_or(ConnectionAction::default_on_change(
                 route,
-                has_system,
+                has_system || is_raft,
                 (has_max_lag, has_own_max_lag),
             )),
             on_down,

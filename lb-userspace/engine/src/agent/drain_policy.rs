@@ -54,6 +54,7 @@ impl Agent {
         match (fate.policy, usability) {
             (DrainPolicy::Drain(_), _) => ResetCause::Drained,
             (_, Some(Usability::Down)) => ResetCause::ServerDown,
+            _ if fate.cause == Cause::CutOff => ResetCause::LostRole,
             (DrainPolicy::Keep | DrainPolicy::Move { .. }, _) => ResetCause::Drained,
             (_, Some(Usability::Maint)) => ResetCause::Maintenance,
             _ if fate.row == Row::Drained => ResetCause::Drained,
@@ -155,6 +156,8 @@ impl Agent {
             // After an election, the former leader follows its successor within a moment.
             if pool.evidence() != Some(Evidence::Election) {
                 causes.push(Cause::Replaced);
+            } else if member.verdict.has_lost() && service.on_change == ConnectionAction::MoveIdle {
+                causes.push(Cause::CutOff);
             }
         }
         let works = member.phase.is_up() && member.verdict.usability == Usability::Up;

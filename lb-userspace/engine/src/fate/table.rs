@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::policy::{Deadline, DrainPolicy};
-use crate::durations::{FAILURE_TIME, GRACE_TIME};
+use crate::durations::{ELECTION_TIME, FAILURE_TIME, GRACE_TIME};
 
 /// A row of the table, with its number in the manual.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +54,8 @@ pub(crate) enum Cause {
     NotLeader,
     /// It was replaced as the leader, so its data is no longer the cluster's.
     Replaced,
+    /// It still claims to lead after the election of another server.
+    CutOff,
     /// It is DOWN or in MAINT, and either `on_down` decides, or nothing suggests that it works.
     Down(Row),
     TurnsAway,
@@ -107,6 +109,7 @@ impl Cause {
         let (row, policy, closing, when) = match self {
             Self::NotLeader     => (Row::Lost,      Reset,                        Idle,       Always),
             Self::Replaced      => (Row::Lost,      Reset,                        Idle,       Always),
+            Self::CutOff        => (Row::Lost,      reset_after(ELECTION_TIME),   Idle,       WithSuccessor),
             Self::Down(row)     => (row,            Reset,                        Idle,       Always),
             Self::TurnsAway     => (Row::TurnsAway, Keep,                         Idle,       Always),
             Self::Silent        => (Row::Silent,    reset_after(FAILURE_TIME),    Idle,       WithSuccessor),

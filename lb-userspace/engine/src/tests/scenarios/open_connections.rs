@@ -214,3 +214,29 @@ fn a_long_drain_keeps_no_readers_on_a_lagging_replica() {
         assert_eq!(closed, second);
     }
 }
+
+#[test]
+fn readers_leave_a_replaced_leader_unless_it_follows_or_a_setting_keeps_them() {
+    use ConnectionAction::{Drain, Keep, MoveIdle};
+    let (claims, follows) = (Leader(Some(5)), Replica(Some(6)));
+    for (on_change, answer, second) in [
+        (MoveIdle, claims, Some(2)),
+        (MoveIdle, follows, None),
+        (Keep, claims, None),
+        (Drain, claims, Some(29)),
+    ] {
+        let mut test = start(Election);
+        let mut config = test.agent.config().clone();
+        config.services.get_mut("read").unwrap().on_change = on_change;
+        test.configure(config);
+        test.fail(2, Refused);
+        test.fail(3, Refused);
+        assert_eq!(test.targets(READ), [1]);
+        test.check(2, Leader(Some(6)));
+        assert_eq!(
+            test.second_of_reset(READ, 1, plain(answer)),
+            second,
+            "{on_change}"
+        );
+    }
+}
