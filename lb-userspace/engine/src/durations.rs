@@ -9,6 +9,10 @@ pub const FAILURE_TIME: Duration = Duration::from_secs(10);
 /// Within this time, a server that is in touch with its cluster has learned of an election.
 pub const ELECTION_TIME: Duration = Duration::from_secs(2);
 
+/// How long a Raft node may be silent until its connections end. Its clients hold leases of about 10 s,
+/// and need time to renew them on another node.
+pub const RAFT_SILENCE: Duration = Duration::from_secs(2);
+
 /// How long the connections of a working server stay while a better server exists. An election and a
 /// spike of lag end sooner.
 pub const GRACE_TIME: Duration = Duration::from_secs(20);

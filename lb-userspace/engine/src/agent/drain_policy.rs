@@ -240,6 +240,7 @@ fn why_down(service: &Service, pool: &Pool, member: &Member, is_replaced: bool) 
         // Outside of a cluster, `lb` knows too little to wait.
         Some(row) if !pool.is_cluster() => Cause::Down(row),
         Some(Row::TurnsAway) => Cause::TurnsAway,
+        Some(Row::Silent) if pool.is_raft() => Cause::SilentInRaft,
         Some(Row::Silent) => Cause::Silent,
         Some(Row::Unfit) if only_lags => Cause::Lags,
         Some(Row::Unfit) => Cause::Unfit,

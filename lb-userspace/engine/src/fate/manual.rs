@@ -12,6 +12,7 @@ pub(super) const LINES: &[(&[Cause], &str)] = &[
     (&[Cause::Down(Row::Refuses)], "its process has ended"),
     (&[Cause::TurnsAway], "it is full, or rejects the login of the checks"),
     (&[Cause::Silent], "a timeout or no route, at the port for clients"),
+    (&[Cause::SilentInRaft], "the same with `evidence = \"raft\"`, as in etcd, whose clients hold short leases"),
     (&[Cause::Lags], "it is over `max_lag` or Patroni's limit; its replication is stopped or disconnected"),
     (&[Cause::Unfit], "it shuts down, or is cut off from its cluster; only its separate check port fails"),
     (&[Cause::Unsuited], "a replica was promoted, or fails the `replica` test; a better server is back"),

@@ -9,6 +9,8 @@ use crate::{Time, seconds};
 
 /// A failure ends no session before this time.
 const FAILURE_TIME: Duration = seconds(10);
+/// The same for the silence of a Raft node.
+const RAFT_SILENCE: Duration = seconds(2);
 
 /// Since when each server has failed the checks of a balancer.
 #[derive(Clone, Default)]
@@ -38,11 +40,15 @@ impl Faults {
                 && !view.reaches(servers, host)
                 && view.pool.iter().any(claims)
         };
+        let patience = match servers.system.is_raft() && !view.hears(servers, host) {
+            true => RAFT_SILENCE,
+            false => FAILURE_TIME,
+        };
         self.0.get(&host).is_some_and(|&since| {
             // A leader that has lost the writes is in row 1, even if it is silent.
             servers.nodes[host].role != Role::Replica
                 && (has_other_target(Service::Write) || seems_replaced())
-                || servers.now >= since + FAILURE_TIME
+                || servers.now >= since + patience
                     && (is_unfit(servers, host) || has_other_target(service))
         })
     }

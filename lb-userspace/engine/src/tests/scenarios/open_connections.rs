@@ -66,6 +66,8 @@ fn the_cause_decides_when_writers_and_readers_are_reset() {
         (Lock, plain(Refused), Some(2), Some(2)),
         (Election, FULL, None, None),
         (Lock, UNREACHABLE, None, Some(12)),
+        (Election, UNREACHABLE, None, Some(12)),
+        (Evidence::Raft, UNREACHABLE, None, Some(4)),
         (Claim, plain(Timeout), None, Some(12)),
         (Lock, BEHIND, Some(12), None),
         (Claim, STOPPED, Some(12), None),
