@@ -327,6 +327,7 @@ impl Agent {
                             member.passed_tests.clone(),
                             member.failing_tests.len(),
                             member.sole_failure(),
+                            member.fails_with_all && !member.phase.is_up(),
                             pool.only_lags(member),
                             pool.is_deposed(member),
                             member.verdict.is_provisional,

@@ -4,6 +4,7 @@
 //! problems and requests immediate checks if it needs them. It does not know services or tables.
 
 mod answers;
+mod common_failure;
 pub(crate) mod discovery;
 mod leadership;
 pub(crate) mod member;

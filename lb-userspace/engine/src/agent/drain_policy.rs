@@ -237,6 +237,7 @@ fn why_down(service: &Service, pool: &Pool, member: &Member, is_replaced: bool) 
         None if member.verdict.usability == Usability::Down => Cause::Down(Row::Lost),
         None => Cause::Down(Row::Unfit),
         Some(_) if is_replaced => Cause::Down(Row::Lost),
+        Some(row) if member.fails_with_all => Cause::AllFail(row),
         // Outside of a cluster, `lb` knows too little to wait.
         Some(row) if !pool.is_cluster() => Cause::Down(row),
         Some(Row::TurnsAway) => Cause::TurnsAway,

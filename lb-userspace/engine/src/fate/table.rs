@@ -58,6 +58,8 @@ pub(crate) enum Cause {
     CutOff,
     /// It is DOWN or in MAINT, and either `on_down` decides, or nothing suggests that it works.
     Down(Row),
+    /// It is DOWN in a pool that is no cluster, and no other server passes its checks.
+    AllFail(Row),
     TurnsAway,
     Silent,
     SilentInRaft,
@@ -112,6 +114,7 @@ impl Cause {
             Self::Replaced      => (Row::Lost,      Reset,                        Idle,       Always),
             Self::CutOff        => (Row::Lost,      reset_after(ELECTION_TIME),   Idle,       WithSuccessor),
             Self::Down(row)     => (row,            Reset,                        Idle,       Always),
+            Self::AllFail(row)  => (row,            reset_after(FAILURE_TIME),    Idle,       Always),
             Self::TurnsAway     => (Row::TurnsAway, Keep,                         Idle,       Always),
             Self::Silent        => (Row::Silent,    reset_after(FAILURE_TIME),    Idle,       WithSuccessor),
             Self::SilentInRaft  => (Row::Silent,    reset_after(RAFT_SILENCE),    Idle,       WithSuccessor),

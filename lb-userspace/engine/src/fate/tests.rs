@@ -47,6 +47,7 @@ fn no_cause_delays_or_hastens_another() {
     let mut all = vec![
         Cause::Replaced,
         Cause::Demoted,
+        Cause::AllFail(Row::Unfit),
         Cause::Drained(start + 600 * SECOND),
         Cause::Paused(start + 40 * SECOND),
     ];

@@ -86,6 +86,8 @@ pub struct Member {
     pub(crate) last_demoted: Option<Instant>,
     /// What its last failed check has shown.
     pub(crate) failure: Row,
+    /// Outside of a cluster: true if no other server was known to work at its last failed check.
+    pub(crate) fails_with_all: bool,
     /// The later of two times: the end of the last check that had a result, and the last time that
     /// the pool's configuration was applied.
     pub(crate) last_checked: Instant,
@@ -146,6 +148,7 @@ impl Member {
             last_resort_since: None,
             last_demoted: None,
             failure: Row::Refuses,
+            fails_with_all: false,
             last_checked: now,
             failed_checks: 0,
             first_check_error: None,
@@ -274,6 +277,7 @@ impl Member {
             // Until the overload, each timeout of the service port is a step towards it.
             Some(Evidence::Failed) => {
                 self.phase == Phase::DOWN
+                    && !self.fails_with_all
                     && (report.outcome != Outcome::ServicePortTimeout
                         || self.suspicion.is_overloaded())
             }

@@ -157,7 +157,10 @@ impl Pool {
             member.failure = row_of_failure(&report);
         }
 
-        let servers_to_check = self.record_checked_answer(now, index, &report);
+        let mut servers_to_check = self.record_checked_answer(now, index, &report);
+        if evidence.is_some() && !passed {
+            servers_to_check.extend(self.compare_failure(now, index));
+        }
         let counts = passed || evidence.is_some() && self.record_failure(index, &report);
         let thresholds = self.thresholds(&self.members[index].server);
         let missing = evidence.is_none().then(|| (index, report.detail.clone()));

@@ -62,12 +62,11 @@ pub(super) fn set_resets(
     // In `mode http`, HAProxy selects a server for each request, so no client stays on a server that
     // has lost its role. At layer 4, only the end of the connection moves a client.
     let is_per_request = backend.http_mode.is_some() && service.route != Route::Any;
-    service.on_down = match (resets, service.route) {
-        (false, _) if is_per_request => None,
-        (false, _) => Some(ConnectionAction::Keep),
-        (true, Route::Any) => None,
-        // With roles, the default spares the sessions of a server that still runs.
-        (true, _) => Some(ConnectionAction::Reset),
+    service.on_down = match resets {
+        false if is_per_request => None,
+        false => Some(ConnectionAction::Keep),
+        // The default can spare the sessions of a server that still runs.
+        true => Some(ConnectionAction::Reset),
     };
     // HAProxy does not count the servers of another section as backups.
     let has_backup = backend.servers.iter().any(|server| server.options.backup);

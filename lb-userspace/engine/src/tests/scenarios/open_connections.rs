@@ -242,3 +242,44 @@ fn readers_leave_a_replaced_leader_unless_it_follows_or_a_setting_keeps_them() {
         );
     }
 }
+
+#[test]
+fn without_roles_connections_only_outlast_a_failure_of_all_servers() {
+    const PASSES: Fault = (Replica(None), |it| it.role = None);
+    const VOTES: Fault = (NoRole(None), |it| it.role = None);
+    let start = |on_down| {
+        let mut config = config(&[Service {
+            on_down,
+            ..service("any", READ, Route::Any)
+        }]);
+        let pool = config.pools.get_mut("kv").unwrap();
+        (pool.role, pool.check.interval) = (None, Duration::from_mins(5));
+        let mut test = TestAgent::new(config);
+        for number in 1..=3 {
+            test.answer(number, PASSES.0, PASSES.1);
+        }
+        test
+    };
+    // The passed checks of the other servers are older than the failure.
+    assert_eq!(start(None).second_of_reset(READ, 1, VOTES), Some(12));
+    assert_eq!(
+        start(None).second_of_reset(READ, 1, plain(Refused)),
+        Some(2)
+    );
+    assert_eq!(
+        start(Some(ConnectionAction::Reset)).second_of_reset(READ, 1, VOTES),
+        Some(2)
+    );
+
+    let mut alone = start(None);
+    assert_eq!(requested_checks(&alone.suffer(1, VOTES, 1)), ["n3"]);
+    alone.suffer(3, PASSES, 1);
+    assert_eq!(alone.second_of_reset(READ, 1, VOTES), Some(1));
+
+    for (afterwards, second) in [(PASSES, None), (VOTES, Some(0))] {
+        let mut test = start(None);
+        test.suffer(1, VOTES, 4);
+        assert_eq!(reset_targets(&test.suffer(2, PASSES, 2)), []);
+        assert_eq!(test.second_of_reset(READ, 1, afterwards), second);
+    }
+}
