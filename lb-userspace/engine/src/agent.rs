@@ -329,6 +329,7 @@ impl Agent {
                             member.sole_failure(),
                             member.fails_with_all && !member.phase.is_up(),
                             pool.only_lags(member),
+                            pool.is_over_limit(member),
                             pool.is_deposed(member),
                             member.verdict.is_provisional,
                             member.verdict.has_lost(),

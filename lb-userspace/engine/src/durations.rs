@@ -17,11 +17,10 @@ pub const RAFT_SILENCE: Duration = Duration::from_secs(2);
 /// spike of lag end sooner.
 pub const GRACE_TIME: Duration = Duration::from_secs(20);
 
-/// The silence after an answer that ends a session with a lagging server, if the server cannot
-/// report the session.
-pub const STALE_SILENCE: Duration = Duration::from_millis(500);
+/// How long a replica may be over its limit of lag until its idle sessions are closed.
+pub const LAG_TIME: Duration = Duration::from_secs(5);
 
-/// The longest time that such a session gets to read a large answer from its receive buffer. The
+/// The longest time that a lagging server's client gets to read an answer from its receive buffer. The
 /// buffer grows with the reader's speed, and holds the bytes of a few seconds.
 pub const READ_TIME: Duration = Duration::from_secs(10);
 

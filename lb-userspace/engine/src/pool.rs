@@ -312,6 +312,11 @@ impl Pool {
         self.exceeds_max_lag(member.lag) && member.verdict.role() != Role::Leader
     }
 
+    /// Returns true if a replica is known to be over `max_lag`, or over the limit of its own check.
+    pub(crate) fn is_over_limit(&self, member: &Member) -> bool {
+        member.lag.is_some() && self.is_lagging(member) || self.fails_with_lag(member)
+    }
+
     fn exceeds_max_lag(&self, lag: Option<u64>) -> bool {
         let max_lag = self.settings.role.as_ref().and_then(|role| role.max_lag);
         max_lag.is_some_and(|max_lag| lag.is_none_or(|lag| lag > max_lag))

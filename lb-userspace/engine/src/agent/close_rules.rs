@@ -48,6 +48,7 @@ impl Agent {
             Closing::Idle => CloseRule::new(quiet_time, question, clock.end())?,
         };
         Some(match clock.fate.cause {
+            Cause::OverLimit => rule.without_timer(),
             Cause::Paused(_) => rule.hurried(),
             Cause::Unsuited | Cause::Demoted if clock.end().is_none() => rule.unhurried(),
             _ => rule,

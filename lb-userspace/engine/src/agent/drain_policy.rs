@@ -164,6 +164,12 @@ impl Agent {
         if works && !is_down && !may_lead {
             causes.extend(self.flaw(id, service, member, index, candidates));
         }
+        let lags = causes.contains(&Cause::Lags)
+            || situation.down == Some(Cause::Lags) && service.on_down.is_none();
+        let moves_idle = service.on_change == ConnectionAction::MoveIdle && situation.reports_work;
+        if lags && moves_idle && pool.is_over_limit(member) {
+            causes.insert(0, Cause::OverLimit);
+        }
         if !needs_leader && !is_down && is_disconnected_alone(pool, member) {
             causes.push(Cause::Disconnected);
         }

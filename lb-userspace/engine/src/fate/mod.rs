@@ -41,7 +41,7 @@ pub(crate) fn decide(service: &Service, situation: &Situation) -> Vec<Fate> {
         .causes
         .iter()
         .map(|&cause| apply_on_change(service, cause));
-    let mut fates = Vec::from_iter(down.into_iter().chain(others));
+    let mut fates = Vec::from_iter(others.chain(down));
     let spares_work = situation.reports_work && service.route != Route::Leader;
     for fate in &mut fates {
         if fate.closing == Closing::AllButWork && !spares_work {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::policy::{Deadline, DrainPolicy};
-use crate::durations::{ELECTION_TIME, FAILURE_TIME, GRACE_TIME, RAFT_SILENCE};
+use crate::durations::{ELECTION_TIME, FAILURE_TIME, GRACE_TIME, LAG_TIME, RAFT_SILENCE};
 
 /// A row of the table, with its number in the manual.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +63,8 @@ pub(crate) enum Cause {
     TurnsAway,
     Silent,
     SilentInRaft,
+    /// Its measured lag is over the limit. This comes in addition to `Lags`.
+    OverLimit,
     /// Its data is too old for the service.
     Lags,
     /// It receives no data.
@@ -118,6 +120,7 @@ impl Cause {
             Self::TurnsAway     => (Row::TurnsAway, Keep,                         Idle,       Always),
             Self::Silent        => (Row::Silent,    reset_after(FAILURE_TIME),    Idle,       WithSuccessor),
             Self::SilentInRaft  => (Row::Silent,    reset_after(RAFT_SILENCE),    Idle,       WithSuccessor),
+            Self::OverLimit     => (Row::Lags,      close_after(LAG_TIME),        Idle,       WithSuccessor),
             Self::Lags          => (Row::Lags,      close_after(GRACE_TIME),      Quiet,      WithSuccessor),
             Self::Disconnected  => (Row::Lags,      close_after(GRACE_TIME),      Quiet,      WithSuccessor),
             Self::Unfit         => (Row::Unfit,     close_after(FAILURE_TIME),    AllButWork, Always),

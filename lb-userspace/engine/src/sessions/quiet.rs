@@ -172,7 +172,7 @@ mod tests {
         let (now, addresses) = (Instant::now(), ["10.0.0.5:7".parse().unwrap(); 2]);
         // Without a request, the answer is older than the watch.
         for (requests, bytes, tenths) in
-            [(9, 9, 5), (9, 300_000, 30), (9, 1 << 30, 100), (0, 0, 100)]
+            [(9, 9, 1), (9, 300_000, 30), (9, 1 << 30, 100), (0, 0, 100)]
         {
             let mut watch = FlowWatch::default();
             watch.update(now, answered(0, 0, Duration::ZERO));

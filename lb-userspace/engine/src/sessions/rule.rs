@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use lb_config::{PoolName, QuietTime, SessionState};
 
 use super::{SessionAnswer, SessionList, Silence};
-use crate::durations::{LONG_SILENCE, REQUEST_TIME, SHORT_SILENCE, STALE_SILENCE};
+use crate::durations::{LONG_SILENCE, REQUEST_TIME, SHORT_SILENCE};
 
 /// When the connections of a target are closed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl CloseRule {
             QuietTime::Auto => Some(Self {
                 question,
                 conditions: vec![Condition {
-                    timer: Timer::AfterReading(STALE_SILENCE),
+                    timer: Timer::AfterReading(SHORT_SILENCE),
                     pace: Pace::Hurried,
                 }],
             }),
@@ -113,6 +113,14 @@ impl CloseRule {
             Pace::After(time) => Pace::After(time.max(LONG_SILENCE)),
             _ => Pace::After(LONG_SILENCE),
         })
+    }
+
+    /// Returns the rule that only closes the sessions that the server calls idle, even with a `quiet_time`.
+    pub(crate) fn without_timer(mut self) -> Self {
+        for condition in &mut self.conditions {
+            condition.timer = Timer::Off;
+        }
+        self
     }
 
     /// Returns the rule for a pause, in which new connections wait for the open ones.

@@ -10,6 +10,8 @@ use crate::{Time, seconds};
 
 /// Readers stay at least this long while another server gets the new ones.
 const GRACE: Duration = seconds(20);
+/// The same for the sessions that a server over its limit of lag calls idle.
+const LAG_TIME: Duration = seconds(5);
 
 /// The open connections for reads to one server.
 #[derive(Clone, Copy)]
@@ -19,6 +21,8 @@ struct Connections {
     replaced_since: Option<Time>,
     /// When the server last was the leader, lagged, or was a backup server.
     last_unsuited: Option<Time>,
+    /// When the server last lagged, if it reports its sessions.
+    last_lag: Option<Time>,
     /// Since when a running agent has had a reason to move them.
     due_since: Option<Time>,
 }
@@ -31,8 +35,10 @@ impl Readers {
     pub(super) fn may_move(&self, host: Host, now: Time) -> bool {
         self.0.get(&host).is_some_and(|open| {
             // The balancer notices late that the server has recovered.
+            let lags = open.last_lag.is_some_and(|at| now < at + PATIENCE);
+            let grace = if lags { LAG_TIME } else { GRACE };
             open.last_unsuited.is_some_and(|at| now < at + PATIENCE)
-                && open.replaced_since.is_some_and(|at| now >= at + GRACE)
+                && open.replaced_since.is_some_and(|at| now >= at + grace)
         })
     }
 
@@ -48,6 +54,7 @@ impl Readers {
             last_opened: now,
             replaced_since: None,
             last_unsuited: None,
+            last_lag: None,
             due_since: None,
         };
         self.0.extend(targets.iter().map(|&host| (host, fresh)));
@@ -73,6 +80,8 @@ impl Readers {
                 && !view.disabled.contains(&host);
             open.replaced_since = open.replaced_since.or(Some(now)).filter(|_| is_replaced);
             open.last_unsuited = may_move.then_some(now).or(open.last_unsuited);
+            let lags = is_unsuited && servers.lists_sessions && servers.word(host).is_lagging;
+            open.last_lag = lags.then_some(now).or(open.last_lag);
             let is_closed = view.closes.contains(&(Service::Read, host, Work::Idle));
             open.due_since = open
                 .due_since

@@ -169,7 +169,7 @@ impl TestAgent {
                 list: Some(SessionList::new(self.now, [(SOURCE, state)], 1).into()),
                 ..SessionAnswer::default()
             };
-            let silence = Silence::after_answer(Duration::from_millis(600));
+            let silence = Silence::after_answer(Duration::from_millis(60));
             let addresses = [SOURCE.parse().unwrap(); 2];
             let rule = rules.get(&id);
             rule.is_some_and(|rule| rule.permits(self.now, Some(&answer), addresses, silence))
@@ -281,5 +281,44 @@ fn without_roles_connections_only_outlast_a_failure_of_all_servers() {
         test.suffer(1, VOTES, 4);
         assert_eq!(reset_targets(&test.suffer(2, PASSES, 2)), []);
         assert_eq!(test.second_of_reset(READ, 1, afterwards), second);
+    }
+}
+
+#[test]
+fn only_idle_sessions_leave_early_and_only_a_replica_over_its_limit() {
+    const DISCONNECTED: Fault = (Replica(Some(5)), |it| {
+        let role = it.role.as_mut().unwrap();
+        (role.lag, role.is_disconnected) = (Some(0), true);
+    });
+    let with_login = "[pool.db]\nsystem = 'postgresql'\nserver = ['10.0.0.1']\nlogin.user = 'lb'\n\
+        [service.db]\nlisten = '*:5000'\npool = 'db'\nroute = 'leader'";
+    let database = Config::parse(with_login).unwrap().pools["db"].clone();
+    let states = [
+        SessionState::Idle,
+        SessionState::Unknown,
+        SessionState::Transaction,
+    ];
+    for (fault, seconds) in [
+        (OVER_LIMIT, [Some(5), Some(20), None]),
+        (DISCONNECTED, [Some(20), Some(20), None]),
+        (STOPPED, [Some(22), Some(22), None]),
+    ] {
+        let closed = states.map(|state| {
+            let mut test = start(Claim);
+            for number in [2, 3] {
+                test.handle(with_lag(
+                    checked(test.now, number, Replica(Some(5))),
+                    Some(0),
+                ));
+            }
+            let mut config = test.agent.config().clone();
+            limit_lag(&mut config);
+            let pool = config.pools.get_mut("kv").unwrap();
+            (pool.sessions, pool.check) = (database.sessions.clone(), database.check.clone());
+            pool.check.interval = Duration::from_mins(5);
+            test.configure(config);
+            test.second_of_close(2, fault, state)
+        });
+        assert_eq!(closed, seconds);
     }
 }
