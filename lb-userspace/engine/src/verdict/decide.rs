@@ -186,7 +186,9 @@ impl Decision<'_> {
         {
             return replaced_by(newer.winner);
         }
-        let leader = self.leader?;
+        let Some(leader) = self.leader else {
+            return self.note_new_replica(index, facts.last_leader?);
+        };
         if has_led {
             // Only a term or a promotion can show that a lone rival has the newer data.
             let is_proven = !facts.is_lone_rival(leader)
@@ -194,7 +196,24 @@ impl Decision<'_> {
                 || facts.was_just_promoted(leader);
             return replaced_by(facts.claim(leader)).filter(|_| is_proven);
         }
-        self.note_beside(index, self.leader_since(index)?, &verdict.reason)
+        if self.leader_since(index).is_some() {
+            return self.note_beside(index, leader, &verdict.reason);
+        }
+        self.note_new_replica(index, leader)
+    }
+
+    /// Returns the note for a discovered replica with the data of `leader`, which may have failed right
+    /// after it has named this replica.
+    fn note_new_replica(&self, index: usize, leader: usize) -> Option<Note> {
+        let facts = self.facts;
+        let report = &facts.present(index)?.report;
+        // A replica of PostgreSQL does not name its source, and loses its connection at once.
+        let has_its_history = report.role == Role::Replica
+            && report.leader.is_none()
+            && report.term.is_some()
+            && (report.term, facts.cluster(index)) == (facts.term(leader), facts.cluster(leader));
+        let follows = has_its_history || facts.follows(index, leader);
+        (follows && !facts.is_known(index)).then_some(Note::Follows)
     }
 
     /// Returns the leader if it has passed a check since this server has changed its answer. An older

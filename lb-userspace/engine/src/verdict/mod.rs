@@ -219,6 +219,8 @@ pub(crate) enum Witness {
 pub(crate) enum Note {
     /// It leads or follows the working cluster.
     Belongs,
+    /// It follows the last leader, but no later check has confirmed that leader. That ends no defeat.
+    Follows,
     /// A search has found it, and it no longer follows the working leader.
     HasLeft,
     Loses(Defeat),

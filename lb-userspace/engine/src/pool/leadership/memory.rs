@@ -130,6 +130,7 @@ impl Pool {
                         word.standing.recover();
                     }
                 }
+                Note::Follows => self.word_mut(index).is_member = true,
                 Note::Loses(defeat) => self.word_mut(index).standing.lose(defeat),
                 Note::HasLeft if self.word(index).is_some() => {
                     self.word_mut(index).is_member = false

@@ -276,3 +276,41 @@ fn a_former_replica_only_outranks_the_writer_by_followers_that_have_just_left_it
         );
     }
 }
+
+#[test]
+fn found_replicas_count_in_a_failover_right_after_their_first_check() {
+    for leader_fails_first in [false, true] {
+        assert_eq!(writer_after_early_failover(leader_fails_first), Some(2));
+    }
+}
+
+fn writer_after_early_failover(leader_fails_first: bool) -> Option<u8> {
+    let mut config = super::clusters::config_with(Evidence::Claim);
+    for server in &mut config.pools.get_mut("kv").unwrap().servers[1..] {
+        server.origin = lb_config::Origin::Discovered;
+    }
+    let mut only_named = config.clone();
+    only_named.pools.get_mut("kv").unwrap().servers.truncate(1);
+    let mut test = TestAgent::new(only_named);
+    test.answer(1, Leader(Some(1)), |_| ());
+    test.configure(config);
+    if leader_fails_first {
+        test.check(1, Refused);
+    }
+    for number in [2, 3] {
+        test.handle(route_event(number));
+        test.answer(number, Replica(Some(1)), |report| {
+            report.role.as_mut().unwrap().is_disconnected = leader_fails_first
+        });
+    }
+    test.fail(1, Refused);
+    for (number, response) in [
+        (2, Leader(Some(2))),
+        (3, Replica(Some(2))),
+        (1, Leader(Some(1))),
+    ] {
+        test.answer(number, response, |_| ());
+    }
+    test.repeat_answers(10);
+    test.writer()
+}
