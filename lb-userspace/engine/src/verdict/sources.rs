@@ -134,7 +134,12 @@ impl Facts<'_> {
             .leader
             .as_ref()
             .filter(|node| !self.has_node(leader, node));
-        let follows_a_claim = self.claimants.iter().any(|&it| self.follows(index, it));
+        // The passive primary of a pair passes on the leader's data.
+        let mut rivals = self
+            .claimants
+            .iter()
+            .filter(|&&other| !self.follows(other, leader));
+        let follows_a_claim = rivals.any(|&rival| self.follows(index, rival));
         // A replica of Redis has the ID of its history as its own ID.
         let has_own_history = other_source.is_some_and(|node| self.has_node(index, node))
             || term.is_gt() && (has_lock || is_found);

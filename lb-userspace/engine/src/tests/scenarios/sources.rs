@@ -314,3 +314,16 @@ fn writer_after_early_failover(leader_fails_first: bool) -> Option<u8> {
     test.repeat_answers(10);
     test.writer()
 }
+
+#[test]
+fn a_replica_of_the_passive_primary_gets_reads_while_that_follows_the_leader() {
+    let mut answers = vec![
+        (1, Writable(2)),
+        (2, Writable(1)),
+        (3, ReadOnly(2)),
+        (3, Stays(1)),
+    ];
+    assert_eq!(agent_after(&answers).targets(READ), [2, 3]);
+    answers.push((2, Primary));
+    assert_eq!(agent_after(&answers).targets(READ), [0; 0]);
+}
