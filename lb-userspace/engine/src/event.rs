@@ -296,9 +296,8 @@ impl CheckReport {
     #[must_use]
     pub fn shows_full_server(&self) -> bool {
         match self.service.filter(|_| self.outcome.passed()) {
-            Some(new) => {
-                new.is_timeout() || matches!(new, Outcome::TooManyConnections | Outcome::Closed)
-            }
+            Some(Outcome::LoginRejected | Outcome::LoginRequired | Outcome::NotChecked) => false,
+            Some(new) => !new.passed(),
             None => self.outcome == Outcome::TooManyConnections,
         }
     }

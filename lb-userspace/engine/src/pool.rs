@@ -7,6 +7,7 @@ mod answers;
 mod common_failure;
 pub(crate) mod discovery;
 mod leadership;
+mod logins;
 pub(crate) mod member;
 mod membership;
 mod observed;

@@ -357,7 +357,8 @@ fn server_status(member: &Member, now: Instant) -> ServerStatus {
         rejects_login: member
             .last_check
             .as_ref()
-            .is_some_and(|(it, _)| it.shows_rejected_login()),
+            .is_some_and(|(it, _)| it.shows_rejected_login())
+            || member.shares_login_failure,
         is_removed: false,
     }
 }

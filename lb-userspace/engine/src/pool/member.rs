@@ -84,6 +84,8 @@ pub struct Member {
     pub(crate) last_resort_since: Option<Instant>,
     /// The last check at which it [was demoted](Self::is_demoted).
     pub(crate) last_demoted: Option<Instant>,
+    /// True if new logins fail on all servers in a way that points to the settings of the checks.
+    pub(crate) shares_login_failure: bool,
     /// What its last failed check has shown.
     pub(crate) failure: Row,
     /// Outside of a cluster: true if no other server was known to work at its last failed check.
@@ -147,6 +149,7 @@ impl Member {
             verdict: Verdict::NONE,
             last_resort_since: None,
             last_demoted: None,
+            shares_login_failure: false,
             failure: Row::Refuses,
             fails_with_all: false,
             last_checked: now,
@@ -254,6 +257,7 @@ impl Member {
         self.last_check
             .as_ref()
             .is_some_and(|(report, _)| report.shows_full_server())
+            && !self.shares_login_failure
     }
 
     /// Returns what its checks show, if they alone make it DOWN.

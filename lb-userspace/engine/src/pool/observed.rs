@@ -181,6 +181,7 @@ impl Pool {
                 true => member.phase.after(evidence, thresholds),
                 false => member.phase,
             };
+            self.compare_logins(now, index, actions);
             self.set_phase(now, index, phase, actions);
         } else if has_answer {
             self.record_rejection(now, index, actions);

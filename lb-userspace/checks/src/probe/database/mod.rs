@@ -36,7 +36,7 @@ use unanswered::Unanswered;
 use super::check::CheckResult;
 use super::connect::{Purpose, connect_in_time, end_if_dead, explain_error};
 use super::peer::Peer;
-use crate::credentials::Credentials;
+use crate::credentials::{Credentials, is_about_client_certificate};
 
 /// Time after which a connection is replaced.
 const LIFETIME: Duration = Duration::from_secs(15);
@@ -186,7 +186,12 @@ impl Database {
             if let Some((outcome, why)) =
                 hung.or(state.failed_login.as_ref().map(|it| it.result.clone()))
             {
-                response.new_login = Some(outcome);
+                response.new_login = Some(match outcome {
+                    Outcome::TlsFailed if is_about_client_certificate(&why) => {
+                        Outcome::LoginRejected
+                    }
+                    other => other,
+                });
                 response.warnings.push(format!("a new login fails: {why}"));
             }
             Ok(response)

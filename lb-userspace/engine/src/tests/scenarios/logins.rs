@@ -230,3 +230,27 @@ fn the_status_has_the_advice_of_the_system_and_the_lag_of_a_refused_replica() {
         assert!(messages(&test).contains(part), "{}", messages(&test));
     }
 }
+
+#[test]
+fn a_failed_new_login_moves_the_reads_unless_it_is_the_trouble_of_the_checks() {
+    let mut test = TestAgent::with_leader(write_and_read());
+    for (outcome, readers) in [
+        (Outcome::LoginRejected, &[2, 3][..]),
+        (Outcome::NotChecked, &[2, 3]),
+        (Outcome::ConnectFailed, &[2]),
+        (Outcome::TlsFailed, &[2]),
+    ] {
+        test.answer(3, Replica(Some(5)), |report| report.service = Some(outcome));
+        assert_eq!(test.targets(READ), readers, "{outcome:?}");
+    }
+    for (number, response) in [(1, Leader(Some(5))), (2, Replica(Some(5)))] {
+        test.answer(number, response, |report| {
+            report.service = Some(Outcome::TlsFailed)
+        });
+    }
+    for server in &test.agent.status(test.now).pools[0].servers {
+        assert!(server.state == ServerState::Up && server.rejects_login);
+    }
+    test.check(2, Replica(Some(5)));
+    assert_eq!(test.targets(READ), [2]);
+}
