@@ -302,6 +302,11 @@ impl CheckReport {
         }
     }
 
+    /// Returns true if an open session answers, and a new login does not.
+    pub(crate) fn shows_hanging_login(&self) -> bool {
+        self.outcome.passed() && self.service.is_some_and(Outcome::is_timeout)
+    }
+
     /// Returns true if the server rejects the checks' account, even if an open session still answers.
     #[must_use]
     pub fn shows_rejected_login(&self) -> bool {

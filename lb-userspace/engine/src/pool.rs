@@ -209,7 +209,7 @@ impl Pool {
     pub fn route_candidates(&self) -> Vec<RouteCandidate> {
         let candidates = self.members.iter().map(|member| {
             let verdict = &member.verdict;
-            let is_last_resort = member.last_resort_since.is_some();
+            let is_last_resort = member.is_last_resort;
             RouteCandidate {
                 server: member.server.address,
                 usability: member.usability(),

@@ -62,19 +62,35 @@ impl Status {
             .services
             .iter()
             .filter(|service| service.pool == pool.name);
-        let mut targets = services.flat_map(|service| &service.targets);
-        let (urgency, effect) =
-            match targets.any(|target| servers.iter().any(|it| it.name == target.server)) {
-                true => (Urgency::Now, "No other server can take these clients"),
-                false => (Urgency::Soon, "They go to other servers"),
-            };
+        let targets = Vec::from_iter(services.flat_map(|service| &service.targets));
+        let in_use = servers
+            .iter()
+            .find(|server| targets.iter().any(|target| target.server == server.name));
+        let (urgency, effect) = match in_use.is_some() {
+            true => (Urgency::Now, "No other server can take these clients"),
+            false => (Urgency::Soon, "They go to other servers"),
+        };
+        let mut mend = format!("{effect}, and open connections stay.");
+        let has_spare = pool
+            .servers
+            .iter()
+            .any(|server| server.state == ServerState::Up);
+        if let Some(server) = in_use
+            && !pool.has_roles
+            && has_spare
+        {
+            mend = format!(
+                "Open connections stay. To move all clients to another server, run `lb drain {}/{}`.",
+                pool.name, server.name
+            );
+        }
         Concern {
             urgency,
             what: format!(
                 "New clients cannot log in to {}: {detail}.",
                 names_in_pool(pool, servers)
             ),
-            mend: format!("{effect}, and open connections stay."),
+            mend,
         }
     }
 }

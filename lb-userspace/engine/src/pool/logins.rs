@@ -2,12 +2,23 @@
 
 use std::time::Instant;
 
+use lb_api::ServerState;
+
 use super::Pool;
 use super::member::Member;
 use crate::action::Action;
 use crate::event::Outcome;
 
 impl Pool {
+    /// Returns true if another server than this one is fit for new clients.
+    pub(super) fn do_other_logins_work(&self, index: usize) -> bool {
+        let mut others = (0..self.members.len()).filter(|&other| other != index);
+        others.any(|other| {
+            let member = &self.members[other];
+            member.state() == ServerState::Up && member.has_passed() && !member.is_last_resort
+        })
+    }
+
     /// Finds out whether all servers fail alike, as with an outdated `ca_file`. Their clients are then
     /// not affected. `index` is the server that has just been checked.
     pub(super) fn compare_logins(&mut self, now: Instant, index: usize, actions: &mut Vec<Action>) {

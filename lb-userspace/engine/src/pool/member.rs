@@ -80,8 +80,10 @@ pub struct Member {
     pub(crate) is_left_behind: bool,
     /// What its cluster allows for it.
     pub(crate) verdict: Verdict,
-    /// Since when its passed checks have only met `last_resort`.
-    pub(crate) last_resort_since: Option<Instant>,
+    /// True if its last passed check has only met `last_resort`.
+    pub(crate) is_last_resort: bool,
+    /// Since when another server would be a better writer, in a pool without roles.
+    impaired_since: Option<Instant>,
     /// The last check at which it [was demoted](Self::is_demoted).
     pub(crate) last_demoted: Option<Instant>,
     /// True if new logins fail on all servers in a way that points to the settings of the checks.
@@ -147,7 +149,8 @@ impl Member {
             company: Company::default(),
             is_left_behind: false,
             verdict: Verdict::NONE,
-            last_resort_since: None,
+            is_last_resort: false,
+            impaired_since: None,
             last_demoted: None,
             shares_login_failure: false,
             failure: Row::Refuses,
@@ -297,19 +300,27 @@ impl Member {
                 .is_none_or(|received| received <= report.began)
     }
 
-    /// Stores whether a passed check has only met `last_resort`.
-    pub(crate) fn record_last_resort(&mut self, now: Instant, report: &CheckReport) {
-        let since = self.last_resort_since.unwrap_or(now);
-        self.last_resort_since = (report.outcome == Outcome::LastResort).then_some(since);
-        if may_demote(report) && now >= since + FAILURE_TIME {
+    /// Stores whether a passed check has only met `last_resort`, or shows that new logins hang. That only
+    /// counts if the logins of another server work.
+    pub(crate) fn record_impairment(
+        &mut self,
+        now: Instant,
+        report: &CheckReport,
+        other_logins_work: bool,
+    ) {
+        self.is_last_resort = report.outcome == Outcome::LastResort;
+        let is_impaired = may_demote(report) && (self.is_last_resort || other_logins_work);
+        let since = self.impaired_since.unwrap_or(now);
+        self.impaired_since = is_impaired.then_some(since);
+        if is_impaired && now >= since + FAILURE_TIME {
             self.last_demoted = Some(now);
         }
     }
 
-    /// Returns true if a server without a role has been a last resort for so long that another server
+    /// Returns true if a server without a role has been impaired for so long that another server
     /// should get its writes. The lock of a backup desyncs a Galera node for a shorter time.
     pub(crate) fn is_demoted(&self) -> bool {
-        self.last_resort_since.is_some() && self.last_demoted >= self.last_resort_since
+        self.impaired_since.is_some() && self.last_demoted >= self.impaired_since
     }
 
     /// Counts a failed check, and stores what it shows.
@@ -467,5 +478,5 @@ impl Member {
 }
 
 fn may_demote(report: &CheckReport) -> bool {
-    report.outcome == Outcome::LastResort && report.role.is_none()
+    (report.outcome == Outcome::LastResort || report.shows_hanging_login()) && report.role.is_none()
 }

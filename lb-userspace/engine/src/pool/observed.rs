@@ -136,6 +136,7 @@ impl Pool {
         self.add_lag(index, &mut report);
         let passed = report.outcome.passed();
         let evidence = report.outcome.evidence();
+        let other_logins_work = report.shows_hanging_login() && self.do_other_logins_work(index);
         let member = &mut self.members[index];
         // After a first check without a result, wait for the next regular check. Otherwise, servers
         // that this host cannot check would be checked in a busy loop.
@@ -143,7 +144,7 @@ impl Pool {
         member.check_requested &= !has_answer && member.is_unchecked();
         if passed {
             (member.first_failed_check, member.proof) = (None, Proof::Passed);
-            member.record_last_resort(now, &report);
+            member.record_impairment(now, &report, other_logins_work);
             // A server that has refused connections has most likely restarted, even if it was back
             // before it became DOWN.
             if member.suspicion.rejects_clients() && member.state() == ServerState::Up {

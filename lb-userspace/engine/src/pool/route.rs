@@ -142,6 +142,15 @@ pub fn select_first_server(
                 usability: Usability::Up,
                 ..*candidate
             },
+            // Such a server keeps the writes, but does not take them from another server.
+            _ if candidate.rejects_clients
+                && current.is_some_and(|server| server != candidate.server) =>
+            {
+                RouteCandidate {
+                    is_last_choice: true,
+                    ..*candidate
+                }
+            }
             _ => *candidate,
         });
     let expected = select_servers(route, &expected.collect::<Vec<_>>());

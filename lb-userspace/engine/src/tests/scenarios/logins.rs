@@ -254,3 +254,47 @@ fn a_failed_new_login_moves_the_reads_unless_it_is_the_trouble_of_the_checks() {
     test.check(2, Replica(Some(5)));
     assert_eq!(test.targets(READ), [2]);
 }
+
+#[test]
+fn without_roles_the_writes_only_leave_hanging_logins_for_working_ones() {
+    let (hangs, full) = (
+        Some(Outcome::AnswerTimeout),
+        Some(Outcome::TooManyConnections),
+    );
+    for (logins, writer) in [
+        ([hangs, None, None], 2),
+        ([hangs, full, None], 3),
+        ([hangs, hangs, full], 1),
+        ([full, None, None], 1),
+    ] {
+        let mut config = config(&[Service {
+            algorithm: Algorithm::First,
+            failback: false,
+            ..service("write", WRITE, Route::Any)
+        }]);
+        config.pools.get_mut("kv").unwrap().role = None;
+        let mut test = TestAgent::new(config);
+        for (logins, seconds, writer) in [([None; 3], 1, 1), (logins, 9, 1), (logins, 2, writer)] {
+            let end = test.now + Duration::from_secs(seconds);
+            while test.now < end {
+                for (number, login) in (1..).zip(logins) {
+                    test.answer(number, Replica(None), |report| {
+                        (report.role, report.service) = (None, login)
+                    });
+                }
+            }
+            assert_eq!(test.writer(), Some(writer), "{logins:?}");
+        }
+        let concerns = format!(
+            "{:?}",
+            test.agent
+                .status(test.now)
+                .concerns(&Default::default(), &[], &[])
+        );
+        assert_eq!(
+            concerns.contains("lb drain kv/n1"),
+            logins[0] == full,
+            "{concerns}"
+        );
+    }
+}
