@@ -23,6 +23,11 @@ pub(super) fn describe(
             "during a failover, new connections are refused instead of waiting".to_owned(),
         ),
         (
+            any(|it| it.queue_timeout.is_some() && it.queue_when.is_none()),
+            "new connections only wait for as long as in HAProxy, which may not outlast a failover"
+                .to_owned(),
+        ),
+        (
             interval.is_some_and(|interval| interval < own_interval),
             format!(
                 "a new leader is found later, with a check every {}",

@@ -260,6 +260,7 @@ fn convert(
     if options.improve {
         gains::improve(&mut source);
     }
+    haproxy::queue::check_while_clients_wait(&mut source);
     extend_drain_timeouts(&mut source);
     merge::merge_ports(&mut source);
     // If there are warnings, they already explain why there is no service.

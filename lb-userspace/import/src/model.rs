@@ -188,6 +188,8 @@ pub(super) struct Check {
     #[serde(serialize_with = "duration")]
     pub(super) fast_interval: Option<Duration>,
     #[serde(serialize_with = "duration")]
+    pub(super) queue_interval: Option<Duration>,
+    #[serde(serialize_with = "duration")]
     pub(super) down_interval: Option<Duration>,
     #[serde(serialize_with = "duration")]
     pub(super) timeout: Option<Duration>,

@@ -259,13 +259,50 @@ fn a_system_does_not_add_its_defaults_to_the_traffic() {
             (2, 3, None)
         );
         assert!(pool.discover.is_none() && role.sentinel.is_none() && role.max_lag.is_none());
-        assert!(service.queue_timeout.is_zero(), "{system}");
+        assert_eq!(service.queue_timeout.as_secs(), 3, "{system}");
         assert_eq!(service.idle_timeout.as_secs(), 7 * 24 * 3600);
     }
-    // Waiting clients do not cause more checks, which would reach `rise` sooner.
-    let with_queue = convert(&patroni("db", 5000, "/primary", ["maxconn 9", ""]));
-    let check = &with_queue.config.pools["db"].check;
-    assert_eq!(check.queue_interval, check.fast_interval);
+}
+
+#[test]
+fn clients_wait_for_as_long_as_in_haproxy() {
+    use lb_config::QueueWhen::{Full, Unavailable};
+    for (lines, options, timeout_ms, when, interval_ms) in [
+        ("", "", 3000, Unavailable, 500),
+        (
+            "retries 10\n timeout connect 200ms",
+            "",
+            2000,
+            Unavailable,
+            500,
+        ),
+        ("retries 0", "", 0, Unavailable, 2000),
+        ("timeout queue 1m", "maxconn 9", 60_000, Unavailable, 500),
+        ("timeout queue 1s", "maxconn 9", 3000, Unavailable, 500),
+        (
+            "retries 0\n timeout queue 1m",
+            "maxconn 9",
+            60_000,
+            Full,
+            2000,
+        ),
+    ] {
+        let section = patroni("db", 5000, "/primary", [options, ""]);
+        let config = convert(&format!("{section}\n {lines}\n")).config;
+        let service = &config.services["db"];
+        assert_eq!(
+            (service.queue_timeout.as_millis(), service.queue_when),
+            (timeout_ms, when),
+            "{lines}"
+        );
+        if timeout_ms > 0 {
+            assert_eq!(
+                config.pools["db"].check.queue_interval.as_millis(),
+                interval_ms,
+                "{lines}"
+            );
+        }
+    }
 }
 
 #[test]
@@ -284,7 +321,7 @@ fn guesses_have_a_comment_with_a_valid_alternative() {
     };
     let config = parse(&with_role("{ leader = \"/primary\", term = false }"));
     assert_eq!(config.pools["db"].role.as_ref().unwrap().term, None);
-    let text = with_role("false").replace("service_port", "path = \"/primary\", service_port");
+    let text = with_role("false").replace("service_port", "path = \"/primary\"\nservice_port");
     let config = parse(&text.replace("route = \"leader\"", "route = \"any\""));
     assert!(config.pools["db"].role.is_none());
 
@@ -607,7 +644,7 @@ fn improving_leaves_the_defaults_of_the_system_on() {
         plain
             .remarks
             .concat()
-            .contains("refused instead of waiting"),
+            .contains("may not outlast a failover"),
         "{:?}",
         plain.remarks
     );
@@ -619,7 +656,7 @@ fn improving_leaves_the_defaults_of_the_system_on() {
             config.services.values().next().unwrap(),
         );
         assert_eq!(
-            [pool.discover.is_some(), !service.queue_timeout.is_zero()],
+            [pool.discover.is_some(), service.queue_timeout.as_secs() > 3],
             [is_improved; 2]
         );
     }

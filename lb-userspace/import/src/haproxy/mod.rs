@@ -9,6 +9,7 @@ mod log;
 mod pools;
 mod probes;
 mod proxy;
+pub(super) mod queue;
 mod quoting;
 mod resets;
 mod sections;

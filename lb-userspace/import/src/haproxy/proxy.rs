@@ -51,7 +51,7 @@ pub(super) struct Proxy {
     tunnel_timeout: Option<Duration>,
     pub(super) queue_timeout: Option<Duration>,
     pub(super) max_connections: Option<u32>,
-    pub(super) retries: Option<u8>,
+    pub(super) retries: Option<u32>,
     /// The line `option redispatch`.
     pub(super) redispatch: Option<Line>,
     /// The line that turns on TCP keepalives to the clients.

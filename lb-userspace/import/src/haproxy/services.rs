@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use lb_config::{Algorithm, QueueWhen, RejectAction, Route, SourceLimits};
+use lb_config::{Algorithm, RejectAction, Route, SourceLimits};
 
 use super::access::{self, AclTest};
 use super::proxy::{Proxy, StickTables, Stickiness};
 use super::sections::Kind;
 use super::server::{Port, Server};
 use super::time::parse_time;
-use super::{pools, probes, resets};
+use super::{pools, probes, queue, resets};
 use crate::address::{self, AddressSpec};
 use crate::limits::{Limit, Size, TARGETS_MAX};
 use crate::line::Line;
@@ -479,7 +479,7 @@ impl Builder<'_> {
         // do if HAProxy is full.
         service.on_full = has_limit.then_some(RejectAction::Drop);
         if service.route != Route::Leader && pool.servers.len() > 1 {
-            let retries = backend.retries;
+            let retries = backend.retries.and_then(|count| u8::try_from(count).ok());
             service.retries = retries.filter(|retries| *retries < lb_config::Service::RETRIES);
             if let Some(line) = &backend.redispatch
                 && service.mode.is_none()
@@ -488,7 +488,7 @@ impl Builder<'_> {
                 line.warn_minor(NO_LOCAL_RETRIES, notes);
             }
         }
-        set_queue(backend, pool, &mut service);
+        queue::set_queue(backend, pool, &mut service);
         let is_ipv4 = address.is_ipv4();
         let rules = (frontend, backend);
         let access = access::read_access(self.stick_tables, rules, service.route, is_ipv4, notes);
@@ -691,18 +691,4 @@ fn report_bind_options(line: &Line, notes: &mut Notes) {
 fn hashes_source(backend: &Proxy) -> bool {
     let line = backend.balance.as_ref();
     line.is_some_and(|line| line.lowercase_word(2) == "src")
-}
-
-/// Sets what happens to connections if the servers are full.
-fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service) {
-    let mut servers = pool.servers.iter();
-    // Without `maxconn`, HAProxy's servers have no queue.
-    if servers.any(|server| server.max_connections.is_some()) {
-        let timeouts = [backend.queue_timeout, backend.connect_timeout];
-        let mut timeouts = timeouts.into_iter().flatten();
-        let longest = lb_config::Service::QUEUE_TIMEOUT_MAX;
-        let timeout = timeouts.find(|timeout| !timeout.is_zero());
-        service.queue_timeout = Some(timeout.map_or(longest, |timeout| timeout.min(longest)));
-        service.queue_when = Some(QueueWhen::Full);
-    }
 }
