@@ -382,6 +382,15 @@ fn impaired_servers(pool: &PoolStatus) -> Vec<Concern> {
         );
         concerns.push(important_concern(summary, sentence(reason)));
     }
+    let disconnected: Vec<_> = up().filter(|server| server.is_disconnected).collect();
+    if !disconnected.is_empty() {
+        let summary = format!(
+            "No data from the leader reaches {}.",
+            names_in_pool(pool, &disconnected)
+        );
+        let fix = "Check the replication. Until it works, other servers are preferred for reads.";
+        concerns.push(important_concern(summary, fix));
+    }
     let lagging: Vec<_> = up().filter(|server| server.lagging).collect();
     if !lagging.is_empty() {
         let summary = format!(

@@ -462,6 +462,9 @@ pub struct ServerStatus {
     /// True if its cluster has removed it.
     #[serde(default)]
     pub is_removed: bool,
+    /// True for a replica that receives nothing from the working leader.
+    #[serde(default)]
+    pub is_disconnected: bool,
 }
 
 words! {

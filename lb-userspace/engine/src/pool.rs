@@ -40,7 +40,7 @@ use crate::server::health::{Phase, Thresholds};
 use crate::server::slow_start::SlowStart;
 use crate::server::stalls::{REPORT_DELAY_MAX, Stalls};
 use crate::verdict::answer::{Age, Answer};
-use crate::verdict::{Link, Reason, Usability};
+use crate::verdict::{Link, Reason, SETTLE_TIME, Usability};
 
 /// Servers of one pool.
 #[derive(Clone, Debug)]
@@ -270,6 +270,16 @@ impl Pool {
         self.only_lags(member)
             && member.present_role().is_some_and(|it| it.lag > Some(0))
             && word.is_none_or(|word| word.claim.role != Role::Leader)
+    }
+
+    /// Returns true if a replica has had no link to the working leader for longer than it needs to
+    /// connect again after a failover.
+    pub(crate) fn is_long_disconnected(&self, member: &Member, now: Instant) -> bool {
+        let is_lasting =
+            |answer: &Answer| answer.report.is_disconnected && now >= answer.since + SETTLE_TIME;
+        member.verdict.reason == Reason::Follows(Link::Disconnected)
+            && self.is_working()
+            && member.answer.as_ref().is_some_and(is_lasting)
     }
 
     /// Returns true if the cluster's complete list lacks a server of the file.

@@ -332,6 +332,7 @@ fn server(number: u8, state: ServerState, role: Role, check: Option<CheckStatus>
         refusal: None,
         is_full: false,
         rejects_login: false,
+        is_disconnected: false,
         is_removed: false,
         agent: None,
         why: vec![

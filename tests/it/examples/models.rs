@@ -37,7 +37,8 @@ const NUMBERS: [&str; 12] = [
 ];
 
 /// The fields with any text that identifies a server or a cluster.
-const IDS: [&str; 9] = [
+const IDS: [&str; 10] = [
+    "version",
     "postmaster_start_time",
     "scope",
     "started",
@@ -182,6 +183,10 @@ fn compare_json(name: &str, model: &Value, real: &Value) -> Result<()> {
     match (model, real) {
         (Value::Object(fields), _) => {
             for (name, value) in fields {
+                // The Patroni of Debian 12 lacks this field.
+                if name == "replication_state" && real["patroni"]["version"] == "3.0.2" {
+                    continue;
+                }
                 compare_json(
                     name,
                     value,

@@ -277,6 +277,7 @@ impl Agent {
                 (status.role, status.lagging) = (Role::Replica, true);
             }
             status.is_removed = pool.has_removed(member);
+            status.is_disconnected = pool.is_long_disconnected(member, now);
             status.refusal = pool.refusal(index);
             status.warmth = pool.slow_start_percent(member);
             let address = member.server.address.ip();
@@ -360,6 +361,7 @@ fn server_status(member: &Member, now: Instant) -> ServerStatus {
             .is_some_and(|(it, _)| it.shows_rejected_login())
             || member.shares_login_failure,
         is_removed: false,
+        is_disconnected: false,
     }
 }
 

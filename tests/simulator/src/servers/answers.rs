@@ -157,7 +157,7 @@ impl Word {
     }
 
     fn patroni(&self) -> Json {
-        let patroni = json!({ "scope": self.scope_name() });
+        let patroni = json!({ "scope": self.scope_name(), "version": "4.1.0" });
         if self.is_empty {
             return json!({ "state": "creating replica", "role": "uninitialized", "patroni": patroni });
         }
@@ -165,12 +165,16 @@ impl Word {
             Role::Leader => ("primary", "location"),
             _ => ("replica", "replayed_location"),
         };
-        json!({
+        let mut status = json!({
             "state": "running", "role": role, "timeline": self.term,
             "xlog": { location: self.position() },
             "database_system_identifier": self.identity.to_string(),
             "postmaster_start_time": self.host.to_string(), "patroni": patroni,
-        })
+        });
+        if self.role == Role::Replica && self.upstream.is_some() {
+            status["replication_state"] = "streaming".into();
+        }
+        status
     }
 }
 
@@ -215,11 +219,17 @@ impl Answers for Word {
                 }
                 info
             }
-            (System::Postgresql, role) => json!({
-                "in_recovery": role != Role::Leader, "position": position,
-                "timeline": if role == Role::Leader { format!("0x{:08X}", self.term) } else { self.term.to_string() },
-                "system_identifier": self.identity.to_string(), "started": own,
-            }),
+            (System::Postgresql, role) => {
+                let mut row = json!({
+                    "in_recovery": role != Role::Leader, "position": position,
+                    "timeline": if role == Role::Leader { format!("0x{:08X}", self.term) } else { self.term.to_string() },
+                    "system_identifier": self.identity.to_string(), "started": own,
+                });
+                if role != Role::Leader {
+                    row["is_disconnected"] = (!is_linked).into();
+                }
+                row
+            }
             (System::Mysql, role)
                 if role == Role::Replica || role == Role::Leader && self.source.is_some() =>
             {

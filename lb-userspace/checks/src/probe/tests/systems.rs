@@ -74,6 +74,10 @@ impl crate::probe::interpret::Answers for Says {
 }
 
 fn outcome_of(keys: &str, answer: serde_json::Value) -> Outcome {
+    report_of(keys, answer).outcome
+}
+
+fn report_of(keys: &str, answer: serde_json::Value) -> lb_engine::CheckReport {
     let text = format!(
         "hook = 'none'
         pool.p = {{ {keys}, server = '192.0.2.1' }}
@@ -81,9 +85,7 @@ fn outcome_of(keys: &str, answer: serde_json::Value) -> Outcome {
     );
     let pool = &Config::parse(&text).unwrap().pools["p"];
     let interpreter = crate::probe::interpret::Interpreter::new(pool, &pool.servers[0]);
-    interpreter
-        .check(&Says(answer), std::time::Instant::now())
-        .outcome
+    interpreter.check(&Says(answer), std::time::Instant::now())
 }
 
 #[test]
@@ -116,4 +118,29 @@ fn a_desynced_galera_node_stays_up_with_any_method_of_state_transfer() {
         outcome_of("system = 'galera', login.user = 'lb'", answer),
         Outcome::LastResort
     );
+}
+
+#[test]
+fn only_a_patroni_that_can_report_its_replication_is_disconnected() {
+    for (role, version, state, is_disconnected) in [
+        ("replica", "3.0.4", None, true),
+        ("replica", "4.1.0", None, true),
+        ("replica", "3.0.2", None, false),
+        ("replica", "2.1.7", None, false),
+        ("replica", "4.1.0", Some("streaming"), false),
+        ("replica", "4.1.0", Some("in archive recovery"), false),
+        ("primary", "4.1.0", None, false),
+    ] {
+        let mut answer =
+            json!({ "role": role, "server_version": 170_002, "patroni": { "version": version } });
+        if let Some(state) = state {
+            answer["replication_state"] = state.into();
+        }
+        let report = report_of("system = 'patroni'", answer.clone());
+        assert_eq!(
+            report.role.unwrap().is_disconnected,
+            is_disconnected,
+            "{answer}"
+        );
+    }
 }
