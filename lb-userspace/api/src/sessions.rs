@@ -29,6 +29,10 @@ pub struct OpenWork {
     pub drain_timeout_ms: u64,
     /// True if the service is paused.
     pub paused: bool,
+    /// The connections that the agent now watches for some seconds, so that a drain finds the gaps
+    /// between their requests.
+    #[serde(default)]
+    pub watched: u64,
 }
 
 /// Connections that their server reports as busy.

@@ -110,9 +110,6 @@ pub(super) fn pause(arguments: &Pause, out: &mut dyn Write) -> Result<(), Failur
         }
         print_unconfirmed(&response.peers, out)
     };
-    if !wait {
-        return connection.change(path::PAUSE, &arguments.request(), out, print);
-    }
     let sleep = |time| {
         thread::sleep(time);
         Ok(())
@@ -123,7 +120,7 @@ pub(super) fn pause(arguments: &Pause, out: &mut dyn Write) -> Result<(), Failur
         report: &mut |response| connection.print_response(response, out, print),
         paused: None,
     };
-    drain.run()
+    if *wait { drain.run() } else { drain.start() }
 }
 
 pub(super) fn resume(arguments: &Resume, out: &mut dyn Write) -> Result<(), Failure> {

@@ -49,7 +49,7 @@ impl Agent {
         };
         Some(match clock.fate.cause {
             Cause::OverLimit => rule.without_timer(),
-            Cause::Paused(_) => rule.hurried(),
+            Cause::Paused(_) => rule.for_pause(clock.since),
             Cause::Unsuited | Cause::Demoted if clock.end().is_none() => rule.unhurried(),
             _ => rule,
         })

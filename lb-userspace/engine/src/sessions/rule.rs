@@ -33,6 +33,8 @@ enum Pace {
     Until(Instant),
     /// After [`SHORT_SILENCE`], or without a silence if it is in steady use.
     Hurried,
+    /// Like `Hurried`, after a silence that shrinks during [`REQUEST_TIME`] from this start of a pause.
+    Pause(Instant),
     /// At once. So is each other session that the server does not report as running work.
     Unfit,
 }
@@ -80,6 +82,16 @@ impl CloseRule {
         })
     }
 
+    /// Returns a rule that closes nothing. It lets the data paths learn which connections rest.
+    #[must_use]
+    pub fn watch() -> Self {
+        let (timer, pace) = (Timer::After(Duration::MAX), Pace::After(Duration::MAX));
+        Self {
+            question: None,
+            conditions: vec![Condition { timer, pace }],
+        }
+    }
+
     /// Returns the rule for a server that lags.
     pub fn stale(quiet_time: QuietTime, question: Option<Question>) -> Option<Self> {
         match quiet_time {
@@ -123,10 +135,11 @@ impl CloseRule {
         self
     }
 
-    /// Returns the rule for a pause, in which new connections wait for the open ones.
-    pub(crate) fn hurried(self) -> Self {
+    /// Returns the rule for a pause that begins at `start`, in which new connections wait for the open ones.
+    pub(crate) fn for_pause(self, start: Instant) -> Self {
         self.with_pace(|pace| match pace {
-            Pace::Until(_) => Pace::Hurried,
+            Pace::Until(deadline) if deadline < start + 2 * REQUEST_TIME => Pace::Until(deadline),
+            Pace::Until(_) => Pace::Pause(start),
             other => other,
         })
     }
@@ -255,6 +268,8 @@ impl Condition {
             (_, Pace::Unfit) => !is_work(state),
             (SessionState::Idle, Pace::After(time)) => silence.time >= time,
             (SessionState::Idle, Pace::Until(end)) => silence.time >= silence_before(end, now),
+            // A request that ran when the pause began may wait between its statements.
+            (SessionState::Idle, Pace::Pause(start)) => now + silence.time >= start + REQUEST_TIME,
             (SessionState::Idle, Pace::Hurried) => true,
             (SessionState::Unknown, _) => {
                 let needed = self.silence_for_timer(now, silence);
@@ -271,6 +286,7 @@ impl Condition {
             (Pace::Unfit, _) => true,
             _ if now >= asked + REQUEST_TIME => false,
             (Pace::Hurried, _) if asked >= since + REQUEST_TIME => true,
+            (Pace::Pause(start), _) if asked >= start + 2 * REQUEST_TIME => true,
             (_, Timer::Before(deadline)) => silence_before(deadline, asked) == SHORT_SILENCE,
             _ => false,
         }
@@ -385,7 +401,7 @@ mod tests {
         ) {
             let asked = Instant::now();
             let now = asked + ms(age);
-            let rule = rule(left.map_or(Timer::Off, |left| Timer::Before(now + ms(left)))).hurried();
+            let rule = rule(left.map_or(Timer::Off, |left| Timer::Before(now + ms(left)))).for_pause(asked - REQUEST_TIME);
             let is_confirmed = state == SessionState::Idle && silence >= age + 50;
             let answer = listing(asked, state);
             prop_assert_eq!(permits(&rule, now, Some(&answer), ms(silence)), is_confirmed);
@@ -411,6 +427,28 @@ mod tests {
     }
 
     #[test]
+    fn in_a_pause_the_silence_shrinks_from_a_second() {
+        let start = Instant::now();
+        let pause = rule(Timer::Before(start + ms(15_000))).for_pause(start);
+        let closed_after = |silence| {
+            (0..30).find(|tenths| {
+                let now = start + ms(100 * tenths);
+                permits(
+                    &pause,
+                    now,
+                    Some(&listing(now, SessionState::Idle)),
+                    ms(silence),
+                )
+            })
+        };
+        assert_eq!(
+            [1000, 800, 200, 50, 49].map(closed_after),
+            [Some(0), Some(2), Some(8), Some(10), None]
+        );
+        assert!(!permits(&CloseRule::watch(), start, None, ms(600_000)));
+    }
+
+    #[test]
     fn steady_use_is_only_interrupted_in_a_hurry_and_if_the_server_reports_no_work() {
         let since = Instant::now();
         let (drain, question) = (
@@ -421,12 +459,12 @@ mod tests {
         let unfit = CloseRule::unfit(QuietTime::Auto, question).unwrap();
         for (rule, if_idle, if_unknown) in [
             (drain.clone(), Some(86), None),
-            (drain.hurried(), Some(10), None),
+            (drain.for_pause(since), Some(20), None),
             (stale, Some(10), None),
             (unfit, Some(0), Some(0)),
             (rule(Timer::Off).unhurried(), None, None),
             (rule(Timer::Off).for_rebalance(since), None, None),
-            (rule(Timer::After(ms(200))).hurried(), None, None),
+            (rule(Timer::After(ms(200))).for_pause(since), None, None),
         ] {
             let tenths = |state| {
                 (0..90).find(|tenths| {

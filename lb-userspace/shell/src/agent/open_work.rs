@@ -48,6 +48,8 @@ impl MainLoop {
             };
             targets.insert(id, target);
         }
+        let closable = targets.iter().filter(|(_, target)| target.rule.is_some());
+        self.watch_connections(closable.map(|(&id, _)| id));
         let filter = ConnectionFilter {
             targets: Some(targets.keys().copied().collect()),
             ..ConnectionFilter::ALL
@@ -65,6 +67,9 @@ impl MainLoop {
             for (id, target) in targets {
                 let own = Vec::from_iter(connections.extract_if(.., |it| it.target == id));
                 if !own.is_empty() {
+                    if target.rule.is_some() {
+                        work.watched += own.len() as u64;
+                    }
                     work.sessions.merge(target.unasked);
                     add_open_work(&mut work, &own, target.rule, target.asker).await;
                 }

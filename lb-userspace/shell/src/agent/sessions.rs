@@ -26,6 +26,8 @@ pub(super) struct Sessions {
     drains: QuietOrders,
     /// The orders of `lb rebalance`.
     rebalances: QuietOrders,
+    /// The targets that a pause is about to drain, with the time of its last request.
+    watches: BTreeMap<TargetId, (Arc<QuietOrder>, Instant)>,
     /// With the time of the last use.
     askers: BTreeMap<(PoolName, SocketAddr), (Arc<SessionAsker>, Instant)>,
 }
@@ -42,8 +44,14 @@ impl Sessions {
             .collect()
     }
 
-    /// Closes the connections to servers that are no longer asked.
+    /// Closes the connections to servers that are no longer asked, and ends old watches.
     pub(super) fn expire(&mut self) {
+        let old = self
+            .watches
+            .extract_if(.., |_, (_, used)| used.elapsed() >= KEEP_TIME);
+        for (_, (order, _)) in old {
+            order.cancel();
+        }
         self.askers.retain(|_, (asker, used)| {
             asker.disconnect_if_unused(KEEP_TIME);
             Arc::strong_count(asker) > 1 || used.elapsed() < KEEP_TIME
@@ -98,8 +106,27 @@ impl MainLoop {
         Some(orders)
     }
 
+    /// Lets the data paths follow the connections of these targets for some seconds. The kernel path
+    /// only believes a short silence if it has seen the size of the answer before it.
+    pub(super) fn watch_connections(&mut self, targets: impl Iterator<Item = TargetId>) {
+        let (now, count) = (Instant::now(), self.sessions.watches.len());
+        for id in targets {
+            let start = || (QuietOrder::new(CloseRule::watch(), u64::MAX), now);
+            let (_, used) = self.sessions.watches.entry(id).or_insert_with(start);
+            *used = now;
+        }
+        if self.sessions.watches.len() > count {
+            self.send_orders();
+        }
+    }
+
     fn send_orders(&self) {
-        let mut orders = self.sessions.rebalances.clone();
+        let watches = self.sessions.watches.iter();
+        let mut orders: QuietOrders = watches
+            .map(|(&id, (order, _))| (id, Arc::clone(order)))
+            .collect();
+        let rebalances = self.sessions.rebalances.clone().into_iter();
+        orders.extend(rebalances.filter(|(_, order)| order.remaining() > 0));
         orders.extend(self.sessions.drains.clone());
         self.paths.set_quiet_orders(orders);
     }

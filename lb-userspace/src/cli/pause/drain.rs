@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use lb_api::{DrainingTarget, OpenWork, PauseRequest, PauseResponse, path};
 use lb_config::ServiceName;
+use lb_engine::durations::WINDOW_PROBE_TIME;
 use lb_engine::sessions::{Hold, HoldPlan};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -46,10 +47,9 @@ pub(super) struct Drain<'a> {
 impl Drain<'_> {
     /// Pauses the service. With `--drain`, returns when it has only subscriptions left.
     pub(super) fn run(&mut self) -> Result<(), Failure> {
+        let work = self.watch()?;
         let (started, mut progress) = (Instant::now(), Progress::new());
-        // An earlier release has no such list. A pause that already runs must not be interrupted.
-        let work = self.arguments.drain.then(|| self.open_work().ok());
-        let Some(mut work) = work.flatten().filter(|work| !work.paused) else {
+        let Some(mut work) = work else {
             self.pause(None, true)?;
             return self.wait_for_connections(None, &mut progress).map(drop);
         };
@@ -86,6 +86,26 @@ impl Drain<'_> {
             progress.show(&work.sessions, work.clients.len() as u64);
             (self.sleep)(POLL_INTERVAL)?;
             work = self.open_work()?;
+        }
+    }
+
+    /// Pauses the service, and leaves its drain to the agent.
+    pub(super) fn start(&mut self) -> Result<(), Failure> {
+        self.watch()?;
+        self.pause(None, true)
+    }
+
+    /// Gives the agent the time to see a request on each busy connection, while no client waits yet.
+    /// Returns the open work, unless the pause has to begin at once.
+    fn watch(&self) -> Result<Option<OpenWork>, Failure> {
+        // An earlier release has no such list. A pause that already runs must not be interrupted.
+        let list = || self.open_work().ok().filter(|work| !work.paused);
+        match self.arguments.drain.then(list).flatten() {
+            Some(work) if work.watched > 0 => {
+                (self.sleep)(WINDOW_PROBE_TIME)?;
+                Ok(list())
+            }
+            work => Ok(work),
         }
     }
 
