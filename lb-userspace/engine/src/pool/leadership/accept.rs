@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use lb_config::{Evidence, ServerName};
 
+use super::messages::ONLY_COPY;
 use crate::action::Action;
 use crate::event::Role;
 use crate::pool::Pool;
@@ -151,7 +152,7 @@ impl Pool {
                 vote.map_or(member.server.address, |vote| vote.address)
             )),
             Reason::Outvoted(_, Witness::Server(other)) => Err(format!(
-                "{} is in a newer term: stop it first, or make it a replica of {name}",
+                "{} is in a newer term: stop it first, or make it a replica of {name}; {ONLY_COPY}",
                 self.members[*other].server.name
             )),
             Reason::Outvoted(newer, Witness::Peer(peer)) => Err(format!(

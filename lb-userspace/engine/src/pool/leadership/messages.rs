@@ -14,6 +14,10 @@ use crate::verdict::{Link, Merit, Reason, Wait, Witness};
 const TERM_ADVICE: &str =
     "let the servers send their term in the header X-Raft-Term, or set role.term";
 
+/// Follows each advice that would replace the data of a server that may have had the writes.
+pub(super) const ONLY_COPY: &str =
+    "save its data first, because it may hold the only copy of some writes";
+
 impl Pool {
     /// Returns what a term would add, if the Raft leader has none.
     pub(crate) fn note(&self) -> Option<String> {
@@ -226,7 +230,24 @@ impl Pool {
             ),
             Reason::Minority => lone_node(&accept),
         };
-        (reason, Some(fix))
+        match self.may_discard_writes(&member.verdict.reason) {
+            true => (reason, Some(format!("{fix}; {ONLY_COPY}"))),
+            false => (reason, Some(fix)),
+        }
+    }
+
+    /// Returns true if the fix for this reason replaces data that no other server may have. A Raft
+    /// leader only acknowledges what most servers have.
+    fn may_discard_writes(&self, reason: &Reason) -> bool {
+        match reason {
+            _ if self.is_raft() => false,
+            Reason::Lost(_) => self.leader().is_some() || !self.has_roles(),
+            Reason::Outvoted(..)
+            | Reason::Beside(_)
+            | Reason::Minority
+            | Reason::Follows(Link::OtherHistory) => true,
+            _ => false,
+        }
     }
 
     fn why_it_leads(&self, member: &Member, merit: Merit) -> &'static str {

@@ -255,6 +255,8 @@ fn only_a_recent_promotion_keeps_the_writes_from_a_restarted_primary() {
         ]);
         assert_eq!(writer_after(&answers), Some(2));
         answers.extend([(1, Primary), (1, Stays(10))]);
+        let problem = agent_after(&answers).problem().unwrap();
+        assert!(problem.contains("the only copy"), "{problem}");
         assert_eq!(
             writer_after(&answers),
             Some(writer),
