@@ -361,3 +361,28 @@ fn errors_name_the_fix() {
         );
     }
 }
+
+#[test]
+fn a_condition_for_a_raft_leader_needs_no_word_about_replicas() {
+    let condition = "role = { path = '/status', leader = { pointer = '/leads', equals = true } }";
+    for (keys, finds_replicas) in [(condition, false), ("role.leader = '/leads'", true)] {
+        let role = parse("raft", keys, "").pools["db"].role.clone().unwrap();
+        assert_eq!(role.finds_replicas(), finds_replicas, "{keys}");
+    }
+    // Patroni's replicas would all be DOWN.
+    let pool = format!("system = 'patroni'\nserver = 'db1'\n{condition}");
+    assert!(Config::parse(&text(&pool, "")).is_err());
+}
+
+#[test]
+fn only_a_pool_without_a_choice_of_routes_needs_no_route() {
+    for (keys, route) in [
+        ("", Some(Route::Any)),
+        ("system = 'galera'", None),
+        ("system = 'raft'", None),
+    ] {
+        let file = text(&format!("server = '10.0.0.1:4222'\n{keys}"), "");
+        let config = Config::parse(&file.replace("route = \"leader\"", "")).ok();
+        assert_eq!(config.map(|it| it.services["write"].route), route, "{keys}");
+    }
+}

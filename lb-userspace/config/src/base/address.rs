@@ -92,8 +92,10 @@ pub(crate) fn check_unicast(address: IpAddr) -> Result<(), String> {
     Err(format!("{address} {reason}; write another address"))
 }
 
-/// The fix for a server that only the proxy can reach.
-pub(crate) const PROXY_FIX: &str = "set mode = \"proxy\" in each service of the pool";
+/// The fix for an address that only the proxy can use. The first way is enough for a user without
+/// privileges, too.
+pub(crate) const PROXY_FIX: &str = "set hook = \"none\" at the top of the file, which needs no root, \
+    or mode = \"proxy\" in each service of the pool";
 
 /// Like [`check_unicast`] for the address of a server, which may be a loopback address if
 /// `allows_loopback` is true.

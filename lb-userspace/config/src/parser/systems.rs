@@ -11,7 +11,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::problem::{Problems, line_and_column, suggest_word};
 use super::{limits, value};
-use crate::model::System;
+use crate::model::{Evidence, System};
 
 /// The tables of a pool in which single keys replace those of the system. Any other value replaces
 /// the system's value as a whole, so that two conditions are never mixed.
@@ -80,7 +80,11 @@ impl Systems {
                 continue;
             };
             let has_own_list = pool.contains_key("kubernetes") && !pool.contains_key("discover");
+            let drops_replica = has_optional_replica_path(file) && has_only_leader_condition(pool);
             add_defaults(pool, file.get("pool"), &span, &MERGED_TABLES);
+            if drops_replica && let Some(role) = pool.get_mut("role").and_then(as_table_mut) {
+                role.remove("replica");
+            }
             if has_own_list {
                 pool.remove("discover");
             }
@@ -115,6 +119,21 @@ impl Systems {
                 .then(|| format!("{message} ({hint})"))
         });
     }
+}
+
+/// Returns true if the system can use followers that pass no test for replicas.
+fn has_optional_replica_path(system: &DeValue<'_>) -> bool {
+    let mut keys = ["pool", "role", "evidence"].into_iter();
+    let evidence = keys.try_fold(system, |table, key| Some(table.get(key)?.get_ref()));
+    evidence.and_then(DeValue::as_str) == Some(Evidence::Raft.word())
+}
+
+/// Returns true if the pool has a condition for the leader, which excludes a path for replicas, and
+/// says nothing about replicas.
+fn has_only_leader_condition(pool: &DeTable<'_>) -> bool {
+    let test = |key| Some(pool.get("role")?.get_ref().get(key)?.get_ref());
+    let is_condition = |test: &DeValue<'_>| test.is_table() && test.get("path").is_none();
+    test("leader").is_some_and(is_condition) && test("replica").is_none()
 }
 
 fn read_system(path: &str) -> Result<System, String> {

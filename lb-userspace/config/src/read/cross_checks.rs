@@ -14,7 +14,7 @@ use super::peers::ParsedPeers;
 use super::pool::{ParsedPool, RoleTable};
 use super::service::ParsedService;
 use super::web::ParsedWeb;
-use crate::base::address::{check_server_ip, check_unicast, family};
+use crate::base::address::{PROXY_FIX, check_server_ip, check_unicast, family};
 use crate::base::name::{PoolName, ServiceName};
 use crate::model::service::RULES_MAX;
 use crate::model::{CheckKind, LocalClients, Mode, ReplicaTest, Route, Server};
@@ -133,7 +133,7 @@ impl ParsedFile<'_> {
                     && service.mode != Mode::Proxy
                     && let Err(reason) = check_unicast(address.ip())
                 {
-                    let reason = format!("listen: {reason}, or set mode = \"proxy\"");
+                    let reason = format!("listen: {reason}, or {PROXY_FIX}");
                     problems.report(&listen.span(), reason);
                 }
                 let Some(first) = offsets.get(&address) else {

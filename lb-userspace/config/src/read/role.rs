@@ -156,7 +156,7 @@ fn http_source(
         }
         (ReplicaTest::Condition(leader), None, replica) => {
             if fields.value("path").is_none() {
-                let reason = "role: leader and replica are conditions, but no path is requested; \
+                let reason = "role: leader is a condition, but no path is requested; \
                               add path = \"/status\"";
                 fields.report(fields.span(), reason);
             }

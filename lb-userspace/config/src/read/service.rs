@@ -11,7 +11,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use super::listen::ServerPort;
-use super::pool::ParsedPool;
+use super::pool::{ParsedPool, RoleTable};
 use super::{listen, role};
 use crate::base::name::{PoolName, ServiceName};
 use crate::model::config::MAX_CONNECTIONS_RANGE;
@@ -74,9 +74,9 @@ pub(super) fn read(
     let pool = fields.read_required("pool", "pool = \"NAME\"", |value| {
         value::text(value).map(PoolName::from)
     });
-    let routes = Route::ALL.iter().map(|route| format!("\"{route}\""));
-    let fix = format!("route = {}", routes.collect::<Vec<_>>().join(" or "));
-    let route = fields.read_required("route", &fix, value::word);
+    let parsed_pool = pools.zip(pool.as_ref());
+    let parsed_pool = parsed_pool.and_then(|(pools, name)| pools.get(name.get_ref()));
+    let route = read_route(&mut fields, parsed_pool);
     let replica = role::read_test(&mut fields, "replica");
     let replica = replica.map(|test| Spanned::new(test.span(), Arc::new(test.into_inner())));
     let (algorithm, affinity) = read_algorithm(&mut fields);
@@ -105,8 +105,6 @@ pub(super) fn read(
     let idle_timeout = fields.read("idle_timeout", value::duration(IDLE_TIMEOUT_RANGE));
     let on_idle = fields.read("on_idle", value::word);
     fields.report_unknown_keys();
-    let parsed_pool = pools.zip(pool.as_ref());
-    let parsed_pool = parsed_pool.and_then(|(pools, name)| pools.get(name.get_ref()));
     let has_system = parsed_pool.is_some_and(|parsed| parsed.has_system);
     let role = parsed_pool.and_then(|parsed| parsed.pool.role.as_ref());
     let is_raft = role.is_some_and(|role| role.evidence == crate::Evidence::Raft);
@@ -184,6 +182,19 @@ pub(super) fn read(
         rules,
         accept_proxy,
     }
+}
+
+/// Reads `route`, which is optional if the pool only allows `any`. A system can offer other routes
+/// without roles, as Galera does.
+fn read_route(fields: &mut Fields<'_>, pool: Option<&ParsedPool>) -> Option<Spanned<Route>> {
+    let has_one_route =
+        pool.is_some_and(|pool| pool.role_key == RoleTable::Absent && !pool.has_system);
+    if has_one_route && fields.value("route").is_none() {
+        return Some(Spanned::new(fields.span().clone(), Route::Any));
+    }
+    let routes = Route::ALL.iter().map(|route| format!("\"{route}\""));
+    let fix = format!("route = {}", routes.collect::<Vec<_>>().join(" or "));
+    fields.read_required("route", &fix, value::word)
 }
 
 /// Returns the meaning of `*` in `listen`: all addresses with the family of the service's servers.
