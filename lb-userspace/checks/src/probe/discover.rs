@@ -8,9 +8,8 @@ use lb_config::{Check, Discover, ListRequest, MemberList, Pool, RoleRequest, Ser
 use serde_json::Value as Json;
 use tokio::time::{Instant, timeout};
 
-use super::connect::{Purpose, explain_error};
 use super::database::Database;
-use super::http::{Request, Session};
+use super::http::{Request, send_single};
 use super::member_hosts::MemberHosts;
 use super::peer::Peer;
 
@@ -90,13 +89,7 @@ impl MemberListRequest {
     }
 
     async fn fetch_page(&self, page: &RoleRequest) -> Result<Json, String> {
-        let stream = self.peer.connect(Purpose::Request).await;
-        let stream = stream.map_err(|error| explain_error(&error).1)?;
-        let mut answer_start = Vec::new();
-        let mut session = Session::new(&self.peer, stream, &mut answer_start);
-        let answer = session.send(Request::configured(page)).await;
-        let answer =
-            answer.map_err(|error| error.tls_error().unwrap_or_else(|| error.to_string()))?;
+        let answer = send_single(&self.peer, Request::configured(page)).await?;
         if answer.status != StatusCode::OK {
             return Err(format!("status {}", answer.status.as_u16()));
         }

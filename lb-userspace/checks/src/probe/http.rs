@@ -23,7 +23,7 @@ pub use token::Token;
 use tokio::time::timeout;
 
 use super::close;
-use super::connect::{Purpose, send_request, write_request};
+use super::connect::{Purpose, explain_error, send_request, write_request};
 use super::peer::Peer;
 use super::stream::Stream;
 use crate::credentials::explain_tls_error;
@@ -129,6 +129,19 @@ pub struct Response {
     pub body: Vec<u8>,
     /// True if the body was longer.
     pub truncated: bool,
+}
+
+/// Sends one request on a new connection.
+///
+/// # Errors
+/// The reason why there is no response. The caller has to set a timeout.
+pub async fn send_single(peer: &Peer, request: Request<'_>) -> Result<Response, String> {
+    let stream = peer.connect(Purpose::Request).await;
+    let stream = stream.map_err(|error| explain_error(&error).1)?;
+    let mut answer_start = Vec::new();
+    let mut session = Session::new(peer, stream, &mut answer_start);
+    let answer = session.send(request).await;
+    answer.map_err(|error| error.tls_error().unwrap_or_else(|| error.to_string()))
 }
 
 /// Several requests to one server.

@@ -7,17 +7,28 @@ use std::time::Duration;
 use lb_config::{Pool, Server, Snat};
 use lb_engine::CheckReport;
 use serde_json::Value as Json;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::check::{Check, CheckSettings};
 use super::connect::{Purpose, SourcePorts, connect_in_time};
 use super::discover::MemberListRequest;
-use super::peer::PoolCredentials;
+use super::http::{Request, send_single};
+use super::peer::{Peer, PoolCredentials};
+
+/// The response to an HTTP request.
+pub struct Page {
+    /// The status code.
+    pub status: u16,
+    /// It may have secrets, so messages need [`Inspector::excerpt`].
+    pub body: Vec<u8>,
+}
 
 /// A server that is being examined.
 pub struct Inspector {
     check: Check,
     list: Option<MemberListRequest>,
+    peer: Peer,
+    timeout: Duration,
 }
 
 impl Inspector {
@@ -26,7 +37,35 @@ impl Inspector {
         let peer = PoolCredentials::new(pool).to_server(pool, server, source_ports());
         let check = Check::new(server, peer.clone(), &Arc::new(CheckSettings::new(pool)));
         let list = MemberListRequest::new(pool, server, &peer, check.database());
-        Self { check, list }
+        Self {
+            check,
+            list,
+            peer,
+            timeout: pool.check.timeout,
+        }
+    }
+
+    /// Sends a GET request to the check port.
+    ///
+    /// # Errors
+    /// The reason why there is no response.
+    pub async fn page(&self, path: &str) -> Result<Page, String> {
+        self.peer
+            .recognize()
+            .await
+            .map_err(|report| report.detail)?;
+        let answer = timeout(self.timeout, send_single(&self.peer, Request::get(path))).await;
+        let answer =
+            answer.map_err(|_| format!("no complete answer within {:?}", self.timeout))??;
+        Ok(Page {
+            status: answer.status.as_u16(),
+            body: answer.body,
+        })
+    }
+
+    /// Returns the start of a text of the server, on one line and without the secrets of the pool.
+    pub fn excerpt(&self, text: &str) -> String {
+        self.peer.excerpt(text)
     }
 
     /// Runs the health check once.
