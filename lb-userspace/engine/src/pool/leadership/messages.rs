@@ -443,6 +443,10 @@ impl Pool {
             None => "without a term".to_owned(),
         };
         let fix = match self.evidence() {
+            _ if self.is_raft() && names.len() > 2 => {
+                "; if followers pass role.leader, too, `lb init raft://HOSTS/PATH` finds the rule"
+                    .to_owned()
+            }
             Some(Evidence::Election) if lacks_terms => {
                 format!("; so that the newer one wins, {TERM_ADVICE}")
             }

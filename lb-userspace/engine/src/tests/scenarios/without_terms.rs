@@ -182,3 +182,10 @@ fn only_503_or_a_lasting_status_shows_that_a_raft_leader_has_stepped_down() {
         }
     }
 }
+
+#[test]
+fn three_claims_point_to_a_wrong_rule() {
+    let mut test = start(|role| role.evidence = Evidence::Raft);
+    expect(&mut test, &[([LEADS, LEADS, LEADS], 20, None)]);
+    assert!(test.problem().unwrap().contains("lb init"));
+}
