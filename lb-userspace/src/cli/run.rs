@@ -29,7 +29,8 @@ pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Arguments {
     #[arg(
         conflicts_with_all = ["config", "haproxy_config"],
-        help = "A configuration file, or the cluster: SYSTEM://[USER@]HOST[:PORT][,HOST…]"
+        help = "A configuration file, or the cluster: SYSTEM://[USER@]HOST[:PORT][,HOST…]. A raft:// URL can end \
+                with the path that only the leader answers with status 200"
     )]
     url: Option<String>,
     #[command(flatten)]
@@ -147,7 +148,9 @@ pub(super) fn execute(mut arguments: Arguments) -> Result<(), Failure> {
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
     if let Some(url) = &arguments.url {
         let _lock = starting::announce(&options.run_dir);
-        let text = init::configuration_for(url, arguments.access, (&runtime, &options.resolver))?;
+        let stored = init::stored_members([&options.run_dir, &options.state_dir]);
+        let text =
+            init::configuration_for(url, arguments.access, stored, (&runtime, &options.resolver))?;
         options.source = ConfigSource::Text(text);
     }
     if let ConfigSource::Haproxy(_) = options.source {

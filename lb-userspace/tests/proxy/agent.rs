@@ -40,6 +40,8 @@ pub struct Agent {
     pub is_in_image: bool,
     /// The option of `lb run` that names the file.
     pub source_option: &'static str,
+    /// Replaces the file.
+    pub url: Option<String>,
 }
 
 /// Returns true if the tests can give the agent an unprivileged user. Root in a container may not.
@@ -78,6 +80,7 @@ impl Agent {
             variables: Vec::new(),
             is_in_image: false,
             source_option: "-f",
+            url: None,
         };
         agent.configure(servers, service);
         agent
@@ -168,7 +171,10 @@ impl Agent {
     }
 
     pub fn spawn(&mut self) {
-        let mut command = self.command(&["run", self.source_option, "lb.toml"]);
+        let mut command = match &self.url {
+            Some(url) => self.command(&["run", url]),
+            None => self.command(&["run", self.source_option, "lb.toml"]),
+        };
         command.args(&self.arguments).envs(self.variables.clone());
         if self.names_run_dir {
             command.arg("--run-dir").arg(self.path("lb"));

@@ -7,10 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::thread;
 
 use lb_api::{Role, ServerState};
-use lb_config::Config;
+use lb_config::{Config, RoleCheck};
+use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 
 use crate::agent::Agent;
+use crate::server::Port;
+use crate::wait_for;
 
 const PAGE: &str = include_str!("../../../docs/start/own-service.md");
 
@@ -77,6 +80,10 @@ impl Cluster {
 
     fn hosts(&self) -> String {
         self.all.map(|it| it.to_string()).join(",")
+    }
+
+    fn url(&self, path: &str) -> String {
+        format!("raft://{}{path}", self.hosts())
     }
 
     /// Starts an agent whose pool has these keys and the first `named` nodes.
@@ -215,7 +222,9 @@ fn a_member_list_is_followed_unless_it_would_replace_a_given_port() {
 #[test]
 fn the_settings_for_openraft_find_members_and_terms() {
     let cluster = Cluster::start(|node, _| {
-        let [a, b, c] = node.all.map(|addr| json!({ "addr": addr }));
+        let [a, b, c] = node
+            .all
+            .map(|addr| json!({ "raft_addr": "127.0.0.1:1", "data": addr }));
         let metrics = json!({
             "id": node.id, "current_leader": node.leader, "current_term": node.leader + 5,
             "state": if node.leads { "Leader" } else { "Follower" },
@@ -234,10 +243,141 @@ fn the_settings_for_openraft_find_members_and_terms() {
 }
 
 #[test]
-fn the_settings_for_hraftd_follow_the_leader() {
-    let cluster = Cluster::start(|node, _| {
-        let [me, leader] = [node.id, node.leader].map(|id| json!({ "id": format!("node{id}") }));
+fn init_writes_a_rule_that_follows_elections() {
+    let by_status = Cluster::start(|node, path| match path {
+        "/state" => only_primary(node, "/primary"),
+        _ => (500, Json::Null),
+    });
+    let by_flag =
+        Cluster::start(|node, _| (200, json!({ "IsLeader": node.leads.then_some(true) })));
+    let by_name = Cluster::start(|node, _| {
+        let [me, leader] = [node.id, node.leader].map(|id| json!({ "id": format!("node\n{id}") }));
         (200, json!({ "me": me, "leader": leader }))
     });
-    cluster.expect_failovers(&cluster.agent(3, &settings("### hashicorp/raft")));
+    for cluster in [by_status, by_flag, by_name] {
+        let file = Agent::new(&[], "").lb(&["init", &cluster.url("/state")]);
+        assert!(
+            file.contains(&format!("#   {}: status 200", cluster.all[0])),
+            "{file}"
+        );
+        let file: toml::Table = file.parse().unwrap();
+        let keys = format!("system = 'raft'\nrole = {}", file["pool"]["db"]["role"]);
+        cluster.expect_failovers(&cluster.agent(3, &keys));
+    }
+}
+
+#[test]
+fn init_accepts_any_status_of_followers_and_keeps_their_path() {
+    let cluster = Cluster::start(|node, path| match path[1..].parse() {
+        Ok(status) if !node.leads => (status, Json::Null),
+        _ => (200, Json::Null),
+    });
+    cluster.claims.store(0b100, SeqCst);
+    for path in ["/307", "/400", "/403", "/404", "/429", "/500", "/503"] {
+        let pool = init(&[&cluster.url(path)]);
+        assert_eq!(pool.servers.len(), 3);
+        assert_eq!(
+            pool.role.unwrap().source,
+            RoleCheck::from_paths(path, "/replica").source
+        );
+    }
+}
+
+#[test]
+fn init_lists_unclear_fields_without_secrets() {
+    let cluster = Cluster::start(|node, _| {
+        let [short, long] = ["hunter".repeat(node.id), format!("hunter-{}", node.id)];
+        (
+            200,
+            json!({ "mode": u8::from(node.leads), "password": short, "\u{1b}x": long }),
+        )
+    });
+    let url = cluster
+        .url("/state?key=hunter")
+        .replace("//", "//lb:sesame@");
+    let output = Agent::new(&[], "").output(&["init", &url]);
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success() && output.stdout.is_empty());
+    assert!(error.contains("/mode: 1, 0, 0"), "{error}");
+    for hidden in ["hunter", "sesame", "\u{1b}"] {
+        assert!(!error.contains(hidden), "{error}");
+    }
+    let (_, file) = error.split_once("this file:").unwrap();
+    Config::parse(&file.replace('…', "x")).unwrap();
+}
+
+/// Returns an agent for a URL, and the port for its reads, which must stay reserved.
+fn agent_for(url: String) -> (Agent, Port) {
+    loop {
+        let mut agent = Agent::new(&[], "");
+        let port = agent.address().port();
+        if let Some(read_port) = Port::at((agent.address().ip(), port.saturating_add(1)).into()) {
+            agent.arguments = vec![format!("--listen-port={port}")];
+            agent.url = Some(url);
+            return (agent, read_port);
+        }
+    }
+}
+
+/// Waits until the agent knows three servers, and sends the writes to `leader`.
+fn expect_leader(agent: &Agent, leader: SocketAddr) {
+    wait_for("the admin socket", || {
+        agent.output(&["status"]).status.success().then_some(())
+    });
+    agent.wait_for_status("the members and the leader", |status| {
+        let pool = &status.pools[0];
+        let mut servers = pool.servers.iter();
+        servers.len() == 3
+            && servers.any(|it| it.address == leader && pool.leader.as_ref() == Some(&it.name))
+    });
+}
+
+#[test]
+fn the_path_of_a_url_is_that_of_the_leader() {
+    let cluster = Cluster::start(|node, path| match path {
+        "/isLeader" => only_primary(node, "/primary"),
+        "/status" => (200, json!({ "is_leader": node.leads })),
+        _ => (404, Json::Null),
+    });
+    let (mut agent, _port) = agent_for(cluster.url("/status"));
+    assert!(agent.run_and_fail().contains("lb init"));
+
+    cluster.claims.store(0b011, SeqCst);
+    agent.url = Some(cluster.url("/isLeader"));
+    agent.run();
+    cluster.claims.store(0b010, SeqCst);
+    expect_leader(&agent, cluster.all[1]);
+}
+
+#[test]
+fn a_url_finds_a_late_list_and_keeps_its_members_without_the_named_node() {
+    // While node 1 leads, node 0 has no leader. While node 2 leads, node 0 is broken.
+    let cluster = Cluster::start(|node, path| match (node.id, node.leader, path) {
+        (0, 1, _) => (503, Json::Null),
+        (0, 2, _) => (500, Json::Null),
+        (_, _, "/members") => (
+            200,
+            json!({ "members": node.all.map(|api| json!({ "api": api })) }),
+        ),
+        _ => only_primary(node, path),
+    });
+    cluster.claims.store(0b010, SeqCst);
+    let (mut agent, _port) = agent_for(format!("raft://{}", cluster.all[0]));
+    agent.spawn();
+    wait_for("the start", || {
+        agent.log().contains("only one server").then_some(())
+    });
+    cluster.claims.store(0b001, SeqCst);
+    expect_leader(&agent, cluster.all[0]);
+    // Only a server that has been seen to follow is trusted as the next leader.
+    wait_for("the followers", || {
+        let record = std::fs::read_to_string(agent.path("lb/clusters.json")).ok()?;
+        (record.matches("\"is_member\": true").count() == 3).then_some(())
+    });
+    for leader in [1, 2] {
+        agent.stop(Signal::TERM);
+        cluster.claims.store(1 << leader, SeqCst);
+        agent.spawn();
+        expect_leader(&agent, cluster.all[leader]);
+    }
 }

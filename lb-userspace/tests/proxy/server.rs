@@ -30,14 +30,20 @@ impl Port {
 
     /// Returns `None` if this host does not have the address.
     pub fn on(ip: IpAddr) -> Option<Self> {
-        let family = match ip {
+        Self::at(SocketAddr::new(ip, 0))
+    }
+
+    /// Returns `None` if the address is not available.
+    pub fn at(address: SocketAddr) -> Option<Self> {
+        let family = match address.ip() {
             IpAddr::V4(_) => AddressFamily::INET,
             IpAddr::V6(_) => AddressFamily::INET6,
         };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = net::socket_with(family, SocketType::STREAM, flags, None).ok()?;
+        net::bind(&socket, &address).ok()?;
+        // Before `bind`, this option would allow the port of another test.
         net::sockopt::set_socket_reuseaddr(&socket, true).unwrap();
-        net::bind(&socket, &SocketAddr::new(ip, 0)).ok()?;
         let address = net::getsockname(&socket).unwrap().try_into().unwrap();
         Some(Self { address, socket })
     }

@@ -84,6 +84,11 @@ impl MemberCache {
         is_applied || self.rejected.get(pool).is_some_and(|list| list == members)
     }
 
+    /// Returns the last reported members of a pool.
+    pub fn members_of(&self, pool: &PoolName) -> &[Member] {
+        self.lists.get(pool).map_or(&[], |list| &list.members)
+    }
+
     /// Remembers that this list could not be applied.
     pub fn reject(&mut self, pool: PoolName, members: Vec<Member>) {
         self.rejected.insert(pool, members);

@@ -11,7 +11,7 @@ use lb_config::{
     Clock, Config, KnownPods, KubernetesService, Member, Overrides, Pauses, Pod, PoolName, Renames,
     ResolvedHosts, ServerKey,
 };
-use members::MemberCache;
+pub use members::MemberCache;
 pub use network::HostNetwork;
 
 /// All layers. Each one is applied to the result of the layers before it.

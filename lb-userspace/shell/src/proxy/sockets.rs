@@ -68,7 +68,7 @@ pub(super) fn explain_listen_error(address: SocketAddr, error: &io::Error) -> St
     let why = match error.kind() {
         ErrorKind::AddrInUse => format!(
             "another program has this port; stop it (`ss -ltnp sport = {port}` names it), or \
-             choose another port in the file (for a URL, `lb init URL` writes one; `lb try` needs none)"
+             choose another port in the file (for a URL, with --listen-port; `lb try` needs none)"
         ),
         ErrorKind::PermissionDenied => {
             format!("port {port} needs root or CAP_NET_BIND_SERVICE; choose a port from 1024 up")

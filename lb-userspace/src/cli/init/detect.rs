@@ -20,7 +20,7 @@ use super::file::{
 };
 use super::reach::Reach;
 use super::target::{AccessOptions, GivenHost, Target};
-use super::{members, variants};
+use super::{members, ports, variants};
 use crate::cli::grants;
 
 /// Time for each connection and each check.
@@ -35,7 +35,10 @@ pub(super) struct Cluster<'a> {
     pub tls: Option<bool>,
     /// The address of the server that has answered.
     pub examined: SocketAddr,
+    pub approach: Approach,
     pub servers: Vec<ServerLine>,
+    /// Those of `servers` that have an address.
+    pub resolved: Vec<Resolved>,
     /// Those of `servers` that the command line names.
     pub given: Vec<ServerLine>,
     /// The hosts on the command line that belong to another cluster.
@@ -45,8 +48,12 @@ pub(super) struct Cluster<'a> {
     /// The IP addresses of the servers, in any order. `None` if a name cannot be resolved.
     pub addresses: Vec<Option<IpAddr>>,
     pub reach: Reach,
+    /// A port for the write service that leaves the servers' ports alone.
+    pub write_port: u16,
     /// True if the servers are from the list in the system's `discover`.
     pub has_list: bool,
+    /// True if the server cannot say now whether it has an optional list.
+    pub may_have_list: bool,
     /// The name that the servers report for their cluster.
     pub name: Option<String>,
     /// The value of `discover`, if it is not the system's.
@@ -83,6 +90,12 @@ impl Resolved {
             address,
             is_identified: false,
         }
+    }
+
+    /// Returns the addresses for clients and for checks.
+    pub fn addresses(&self) -> [SocketAddr; 2] {
+        let check_port = self.line.check_port.unwrap_or(self.address.port());
+        [self.address, SocketAddr::new(self.address.ip(), check_port)]
     }
 
     /// Looks up the server's address. As for `listen = "*"`, IPv4 is preferred.
@@ -127,14 +140,26 @@ impl Approach {
             keys.extend(toml! { verify = false });
             check.insert("tls".to_owned(), keys.into());
         }
-        let keys = Table::from_iter([("check".to_owned(), check.into())]);
+        let mut keys = Table::from_iter([("check".to_owned(), check.into())]);
+        keys.extend(
+            access
+                .role
+                .clone()
+                .map(|role| ("role".to_owned(), role.into())),
+        );
         Self { system, keys }
     }
 
     /// Returns the approach of the agent.
     fn with_access(system: &'static System, tls: Option<bool>, access: &AccessOptions) -> Self {
         let check = check_keys(system, tls, access);
-        let keys = [("check", check), ("login", login_keys(system, access))].into_iter();
+        let role = access.role.clone().unwrap_or_default();
+        let keys = [
+            ("check", check),
+            ("login", login_keys(system, access)),
+            ("role", role),
+        ]
+        .into_iter();
         let keys = keys.filter(|(_, table)| !table.is_empty());
         let keys = keys
             .map(|(key, table)| (key.to_owned(), table.into()))
@@ -247,7 +272,7 @@ pub(super) async fn examine<'a>(
         .system
         .is_none_or(|system| system.init.generalizes.is_some())
     {
-        tried.push("For your own service, add --check-port PORT if /primary has another port; for other paths, see `role` in docs/start/own-service.md.".to_owned());
+        tried.push("For your own service, name the page on which the nodes show their role: `lb init raft://HOST:PORT,HOST:PORT/PATH`. If it has another port, add --check-port PORT.".to_owned());
     }
     Err(tried)
 }
@@ -405,6 +430,12 @@ async fn identify(
             *http = tls;
         }
         let is_system = match report.outcome {
+            // If followers answer 403 or 404, the search continues until it reaches the leader.
+            _ if target.path.is_some() => match report.http_status {
+                Some(403) => target.access.has_secret(),
+                Some(404) => false,
+                _ => has_answered(&report),
+            },
             outcome if is_generic && outcome.passed() => {
                 !members::leads(&report) || !variants::answers_any_path(&approach, &server).await
             }
@@ -541,7 +572,9 @@ async fn describe<'a>(
         approach = Approach::anonymous(system, tls, &target.access);
     }
     let can_ask = obstacle.is_none() && !needs_ca && !needs_login(&report);
+    let mut may_have_list = false;
     if can_ask {
+        may_have_list = members::is_list_unavailable(&approach, &server).await;
         members::add_optional_list(&mut approach, &server, target.access.common_check_port()).await;
         use_only_port(&approach, &mut server, given).await?;
     }
@@ -560,7 +593,11 @@ async fn describe<'a>(
         access: &target.access,
         tls,
         examined: server.address,
+        approach: approach.clone(),
         servers: Vec::new(),
+        resolved: Vec::new(),
+        write_port: ports::WRITE_PORT,
+        may_have_list,
         given: Vec::new(),
         strangers: Vec::new(),
         doubt: None,

@@ -1,16 +1,19 @@
 //! Writes the configuration for a cluster.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
+use lb_config::secrets::HIDDEN;
+use lb_config::text::printable;
 use lb_config::toml_text::format_value;
-use lb_config::{Endpoint, Login, Route, ServerName, System};
+use lb_config::{Endpoint, Login, Member, Password, Route, ServerName, System};
 use lb_host::network::resolver::SystemResolver;
 use toml::{Table, Value};
 
 use super::detect::{Cluster, Resolved};
 use super::peers::{KEY_FILE, PeerLayout};
+use super::ports::{WRITE_PORT, select_write_port};
 use super::reach::Reach;
 use super::target::{AccessOptions, GivenHost, Target};
 
@@ -201,6 +204,10 @@ pub(super) struct ConfigText {
     /// Replaces the system's value.
     discover: Option<Value>,
     cluster_name: Option<String>,
+    /// The default of `--listen-port`.
+    write_port: u16,
+    /// The comment above the table `role`.
+    role_comment: Vec<String>,
 }
 
 impl ConfigText {
@@ -218,6 +225,8 @@ impl ConfigText {
             peers: None,
             discover: cluster.discover.clone(),
             cluster_name: cluster.name.clone(),
+            write_port: cluster.write_port,
+            role_comment: Vec::new(),
         }
     }
 
@@ -225,11 +234,20 @@ impl ConfigText {
     pub async fn unexamined(
         system: &'static System,
         target: &Target,
+        stored: &[Member],
         resolver: &SystemResolver,
     ) -> Self {
         let servers = ServerLine::of_hosts(system, &target.hosts, system.port());
-        let resolved = Resolved::look_up_all(&servers, resolver).await.into_iter();
-        let addresses: Vec<_> = resolved.map(|server| server.address.ip()).collect();
+        let resolved = Resolved::look_up_all(&servers, resolver).await;
+        let mut taken = Vec::from_iter(resolved.iter().flat_map(Resolved::addresses));
+        if stored.iter().any(|member| taken.contains(&member.address)) {
+            taken.extend(
+                stored
+                    .iter()
+                    .flat_map(|member| [member.address, member.check_address]),
+            );
+        }
+        let addresses: Vec<_> = resolved.iter().map(|server| server.address.ip()).collect();
         let reach = Reach::of(&addresses).await;
         Self {
             system,
@@ -243,6 +261,8 @@ impl ConfigText {
             peers: None,
             discover: None,
             cluster_name: None,
+            write_port: select_write_port(&taken, reach).await,
+            role_comment: Vec::new(),
         }
     }
 
@@ -252,6 +272,62 @@ impl ConfigText {
         if let Some(search) = &self.system.init.members {
             self.discover.get_or_insert(search.to_discover().into());
         }
+    }
+
+    /// Selects the optional list from which the last agent had the `stored` members. Without
+    /// `discover`, the agent would forget them.
+    pub fn keep_members(&mut self, stored: &[Member]) {
+        if stored.is_empty() || self.discover.is_some() {
+            return;
+        }
+        let has_check_addresses = stored.iter().any(|member| {
+            let port = self
+                .access
+                .common_check_port()
+                .unwrap_or(member.address.port());
+            member.check_address != SocketAddr::new(member.address.ip(), port)
+        });
+        let mut lists = self.system.init.optional_lists.iter();
+        let list = lists.find(|list| list.contains_key("check_address") == has_check_addresses);
+        self.discover = list.cloned().map(Value::from);
+    }
+
+    /// Returns true if the servers may have a member list that has not been found.
+    pub const fn lacks_optional_list(&self) -> bool {
+        self.discover.is_none() && !self.system.init.optional_lists.is_empty()
+    }
+
+    /// Takes `discover` from `cluster`.
+    pub fn set_list(&mut self, cluster: &Cluster<'_>) {
+        self.discover.clone_from(&cluster.discover);
+    }
+
+    pub fn set_role_comment(&mut self, lines: Vec<String>) {
+        self.role_comment = lines;
+    }
+
+    /// Returns a sentence if the services have other ports than the operator expects.
+    pub fn describe_moved_ports(&self) -> Option<String> {
+        let (write, read) = (self.write_port, self.write_port + 1);
+        (self.access.listen_port.is_none() && write != WRITE_PORT).then(|| {
+            format!(
+                "A server on this host has one of the usual ports, so writes use port {write} and \
+                 reads port {read}; --listen-port selects other ports."
+            )
+        })
+    }
+
+    /// Returns the text for a message: without `role`, comments and the password.
+    pub fn outline(mut self) -> String {
+        self.access.role = None;
+        if let Some(password) = &mut self.access.password {
+            *password = Password(HIDDEN.to_owned());
+        }
+        let text = self.to_string();
+        let lines = text.split_inclusive('\n');
+        lines
+            .filter(|line| !line.starts_with(['#', '\n']))
+            .collect()
     }
 
     /// Takes the pool from `other`. The rest cannot change while the agent runs.
@@ -273,6 +349,7 @@ impl ConfigText {
     /// Adds `[peers]`, and moves the services to the VIP.
     pub fn set_peers(&mut self, peers: PeerLayout) {
         self.peers = Some(peers);
+        self.write_port = WRITE_PORT;
     }
 
     /// Adds a login, unless there is a password or a token. Returns the file for the secret.
@@ -300,6 +377,18 @@ impl ConfigText {
             .get_or_insert_with(|| DEFAULT_CA_FILE.into());
         is_missing
     }
+}
+
+fn write_role(out: &mut fmt::Formatter<'_>, role: &Table, comment: &[String]) -> fmt::Result {
+    writeln!(out)?;
+    for line in comment {
+        writeln!(out, "# {}", printable(line))?;
+    }
+    writeln!(out, "[pool.db.role]")?;
+    for (key, value) in role {
+        writeln!(out, "{key} = {}", format_value(value))?;
+    }
+    Ok(())
 }
 
 fn write_peers(out: &mut fmt::Formatter<'_>, peers: &PeerLayout) -> fmt::Result {
@@ -372,6 +461,11 @@ impl fmt::Display for ConfigText {
                 format_value(&name.as_str().into())
             )?;
         }
+        if let Some(role) = &self.access.role {
+            write_role(out, role, &self.role_comment)?;
+        }
+        let write_port = self.access.listen_port.unwrap_or(self.write_port);
+        let read_port = write_port + 1;
         let any = if self.is_ipv6 { "[::]" } else { "*" };
         let vip = self.peers.as_ref().map(|peers| match peers.vip {
             IpAddr::V4(vip) => vip.to_string(),
@@ -413,13 +507,13 @@ impl fmt::Display for ConfigText {
             out,
             "\n{comment}\n\
              [service.write]\n\
-             listen = \"{host}:5000\"\n\
+             listen = \"{host}:{write_port}\"\n\
              pool = \"db\"\n\
              route = \"{route}\"\n\
              {path}\n\
              # The replicas, or the leader if no replica is UP.\n\
              [service.read]\n\
-             listen = \"{host}:5001\"\n\
+             listen = \"{host}:{read_port}\"\n\
              pool = \"db\"\n\
              route = \"replicas-first\"\n\
              {path}"
@@ -452,6 +546,8 @@ mod tests {
                 has_hook: true,
                 discover: None,
                 cluster_name: None,
+                write_port: WRITE_PORT,
+                role_comment: Vec::new(),
                 peers: Some(PeerLayout {
                     is_vip_apart: false,
                     vip: "fd00::100".parse().unwrap(),

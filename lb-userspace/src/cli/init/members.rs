@@ -9,6 +9,7 @@ use lb_host::network::resolver::SystemResolver;
 
 use super::detect::{Approach, Cluster, Resolved, needs_login};
 use super::file::ServerLine;
+use super::ports::select_write_port;
 use super::reach::Reach;
 use super::target::GivenHost;
 
@@ -136,8 +137,15 @@ pub(super) async fn find(
         if others.contains(&line) || given.iter().any(|host| Some(host.address) == address) {
             cluster.given.push(line.clone());
         }
+        // The agent sends the login to each server in the file, too.
+        cluster.resolved.extend(address.map(|address| Resolved {
+            is_identified: true,
+            ..Resolved::new(line.clone(), address)
+        }));
         cluster.servers.push(line);
     }
+    let taken = Vec::from_iter(cluster.resolved.iter().flat_map(Resolved::addresses));
+    cluster.write_port = select_write_port(&taken, cluster.reach).await;
     cluster.doubt = search.doubt;
     cluster.findings.extend(search.findings);
     Ok(())
@@ -188,6 +196,29 @@ pub(super) async fn add_optional_list(
             return;
         }
     }
+}
+
+/// Returns true if the request for an optional list fails in a way that may pass, as on a node
+/// without a leader.
+pub(super) async fn is_list_unavailable(approach: &Approach, server: &Resolved) -> bool {
+    let list = approach.system.init.optional_lists.first();
+    let Some(path) = list.and_then(|list| list.get("path")?.as_str()) else {
+        return false;
+    };
+    let page = async { approach.inspector(server)?.page(path).await }.await;
+    !page.is_ok_and(|page| matches!(page.status, 200 | 400..500))
+}
+
+/// Returns the servers that claim to lead.
+pub(super) async fn find_claimants<'a>(
+    approach: &Approach,
+    servers: &'a [Resolved],
+) -> Vec<&'a Resolved> {
+    let checks = servers.iter().map(|server| async move {
+        let report = approach.inspector(server).ok()?.check().await;
+        leads(&report).then_some(server)
+    });
+    join_all(checks).await.into_iter().flatten().collect()
 }
 
 /// Returns the result of a check in a few words.

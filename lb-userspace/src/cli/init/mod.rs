@@ -5,7 +5,9 @@ mod file;
 mod keepalived;
 mod members;
 mod peers;
+mod ports;
 mod reach;
+mod status_page;
 mod target;
 mod url;
 mod variants;
@@ -27,7 +29,7 @@ use peers::{PeerLayout, PeerOptions};
 pub(super) use target::AccessOptions;
 use target::Target;
 use tokio::runtime::Runtime;
-pub(super) use url::configuration_for;
+pub(super) use url::{configuration_for, stored_members};
 
 use super::{ConfigFile, Failure, grants};
 
@@ -37,7 +39,8 @@ use super::{ConfigFile, Failure, grants};
 #[command(mut_arg("config", |arg| arg.help("With --keepalived: the configuration file").conflicts_with("hosts")))]
 pub(super) struct Arguments {
     /// Servers of the cluster, as HOST or HOST:PORT; one is usually enough. SYSTEM://HOST skips the
-    /// detection
+    /// detection. For your own service, write raft://HOST:PORT,HOST:PORT/PATH with the page on which the
+    /// nodes show their role
     #[arg(value_name = "HOST", required_unless_present = "keepalived")]
     hosts: Vec<String>,
     #[command(flatten)]
@@ -62,8 +65,10 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     if arguments.keepalived {
         return print_keepalived(&arguments.config.path, out);
     }
-    let target = Target::parse(&arguments.hosts.join(","), arguments.access).map_err(invalid)?;
+    let mut target =
+        Target::parse(&arguments.hosts.join(","), arguments.access).map_err(invalid)?;
     let runtime = Runtime::new().map_err(Failure::Runtime)?;
+    let quotes = runtime.block_on(derive_role(&mut target))?;
     let cluster = runtime.block_on(detect::examine(&target, &SystemResolver::default()));
     let mut cluster = cluster.map_err(Failure::Problems)?;
     if let Some(stranger) = cluster.strangers.first() {
@@ -75,6 +80,7 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     cluster.obstacle = cluster.obstacle.or(cluster.doubt.take());
     let cluster = without_obstacle(cluster)?;
     let mut text = ConfigText::of(&cluster);
+    text.set_role_comment(quotes);
     let layout = arguments.peers.layout(&cluster.addresses, cluster.reach);
     let mut layout = layout.map_err(invalid)?;
     if let Some(layout) = &mut layout
@@ -108,12 +114,27 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
         let step = "\nTo run lb without eBPF and without root, add hook = \"none\" at the top.";
         report.push(step.to_owned());
     }
+    report.extend(text.describe_moved_ports().map(|note| format!("\n{note}")));
     let note = cluster.system.init.note.as_ref();
     report.extend(note.map(|note| format!("\n{}", fill_in(note, &cluster))));
     write!(out, "{text}")?;
     out.flush()?;
     log::print_line(&printable_lines(&report.join("\n")));
     Ok(())
+}
+
+/// Sets the keys of `role` by the answers at the URL's path, if it has one. Returns lines that quote
+/// these answers.
+async fn derive_role(target: &mut Target) -> Result<Vec<String>, Failure> {
+    let Some(path) = &target.path else {
+        return Ok(Vec::new());
+    };
+    let cluster = detect::examine(target, &SystemResolver::default()).await;
+    let cluster = without_obstacle(cluster.map_err(Failure::Problems)?)?;
+    let proposal = status_page::propose(&cluster, path).await;
+    let proposal = proposal.map_err(Failure::Problems)?;
+    target.access.role = Some(proposal.role);
+    Ok(proposal.quotes)
 }
 
 fn without_obstacle(mut cluster: Cluster<'_>) -> Result<Cluster<'_>, Failure> {

@@ -1,5 +1,5 @@
 //! What the command line says about a cluster: `SYSTEM://USER:PASSWORD@HOST:PORT,HOST/DATABASE`, and
-//! the options for the login.
+//! the options. For `raft://`, the path is that of the leader check.
 
 use std::path::{self, PathBuf};
 
@@ -7,14 +7,19 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 use lb_config::secrets::hide_passwords;
 use lb_config::{Endpoint, Password, System};
 use percent_encoding::percent_decode_str;
+use toml::{Table, toml};
 
-/// How checks get access to the servers.
+/// How checks and clients get access to the servers.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(id = "access")]
 pub(in crate::cli) struct AccessOptions {
     /// The port for health checks, if it is not the usual one: one for all hosts, or one for each
     #[arg(long, value_name = "PORT[,PORT…]", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..))]
     pub check_port: Vec<u16>,
+    /// The port on which lb accepts writes; the next port serves reads [default: 5000, or 5100 if a
+    /// server on this host has one of the two]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
+    pub listen_port: Option<u16>,
     /// The user for health checks [default for PostgreSQL and MySQL: lb]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
@@ -45,6 +50,9 @@ pub(in crate::cli) struct AccessOptions {
     /// From the URL.
     #[arg(skip)]
     pub database: Option<String>,
+    /// The keys of `role` for the path in the URL.
+    #[arg(skip)]
+    pub role: Option<Table>,
 }
 
 fn absolute_path() -> impl TypedValueParser<Value = PathBuf> {
@@ -105,6 +113,8 @@ pub(super) struct Target {
     /// `None` if it must be detected.
     pub system: Option<&'static System>,
     pub hosts: Vec<GivenHost>,
+    /// The page on which the nodes of a Raft service show their role.
+    pub path: Option<String>,
     pub access: AccessOptions,
 }
 
@@ -116,11 +126,23 @@ impl Target {
                 access.has_tls_scheme = true;
                 (Some(find_system("redis")?), rest)
             }
+            Some(("http" | "https", _)) => {
+                return Err(
+                    "for the status page of a Raft service, write raft://HOST:PORT,HOST:PORT/PATH"
+                        .to_owned(),
+                );
+            }
             Some((scheme, rest)) => (Some(find_system(scheme)?), rest),
             None => (None, text),
         };
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        let is_generic = system.is_some_and(|system| system.init.generalizes.is_some());
+        let (rest, path) = match rest.find('/').filter(|_| is_generic) {
+            Some(start) => (&rest[..start], parse_path(&rest[start..])?),
+            None => (rest, None),
+        };
+        access.role = path.as_deref().map(|path| toml! { leader = path });
         if rest.contains(['?', '#']) {
             return Err(
                 "the URL cannot have parameters; `lb init` writes a file for further settings"
@@ -151,9 +173,27 @@ impl Target {
                 .split(',')
                 .map(|host| GivenHost::parse(host, check_ports.next()))
                 .collect::<Result<_, _>>()?,
+            path,
             access,
         })
     }
+}
+
+/// Returns the path for a request, or `None` for a bare `/`.
+fn parse_path(text: &str) -> Result<Option<String>, String> {
+    let (path, _query) = text.split_once('?').unwrap_or((text, ""));
+    if path.contains(',') {
+        return Err(
+            "write the path once, after the last host: raft://n1:8081,n2:8081/status".to_owned(),
+        );
+    }
+    if let Some(found) = text
+        .chars()
+        .find(|&found| !found.is_ascii_graphic() || found == '#')
+    {
+        return Err(format!("a path cannot contain {found:?}; encode it as %XX"));
+    }
+    Ok((text != "/").then(|| text.to_owned()))
 }
 
 fn find_system(name: &str) -> Result<&'static System, String> {
@@ -201,12 +241,28 @@ mod tests {
     }
 
     #[test]
+    fn the_path_of_a_raft_url_is_kept_as_written() {
+        for (url, path) in [
+            ("raft://a,b", None),
+            ("raft://a,b/", None),
+            ("raft://a,b/v1/a%20b?show=x,y", Some("/v1/a%20b?show=x,y")),
+        ] {
+            let target = parse(url).unwrap();
+            assert_eq!((target.hosts.len(), target.path.as_deref()), (2, path));
+            assert_eq!(target.access.database, None);
+        }
+    }
+
+    #[test]
     fn errors_name_the_fix_and_not_the_password() {
         for (url, expected) in [
             (
                 "patrony://u:secret@db1",
                 "unknown system \"patrony\"; known: consul, ",
             ),
+            ("raft://a/status,b/status", "write the path once"),
+            ("raft://a/b c?token=secret", "a path cannot contain ' '"),
+            ("http://a/status", "for the status page"),
             ("redis://:secret@", "a host is missing"),
             ("redis://:secret@db1:x", "\"x\" is not a port"),
             (

@@ -1,7 +1,13 @@
 //! The configuration of `lb run URL`.
 
+use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
+use lb_config::Member;
+use lb_config::secrets::hide_query;
+use lb_engine::balancer::StateFile;
+use lb_engine::layers::MemberCache;
 use lb_host::network::resolver::SystemResolver;
 use lb_kernel::load::{OpenError, check_privileges};
 use tokio::runtime::Runtime;
@@ -10,17 +16,21 @@ use tracing::{error, info, warn};
 
 use super::detect::{self, Cluster};
 use super::file::ConfigText;
+use super::members::find_claimants;
 use super::target::{AccessOptions, Target};
 use super::{Failure, fill_in, invalid, setup_steps, without_obstacle};
 
 /// Time between two attempts to examine a cluster that does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Longest time between two searches for a member list. Most services never have one.
+const LIST_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// Returns the configuration. If no server answers, the agent starts with the servers in the URL, and
-/// gets another configuration with their first answer.
+/// Returns the configuration. If no server answers, the agent starts with the servers in the URL and
+/// the `stored` members, and gets another configuration with their first answer.
 pub(in crate::cli) fn configuration_for(
     url: &str,
     access: AccessOptions,
+    stored: Vec<Member>,
     (runtime, resolver): (&Runtime, &SystemResolver),
 ) -> Result<watch::Receiver<String>, Failure> {
     let target = Target::parse(url, access).map_err(invalid)?;
@@ -29,47 +39,129 @@ pub(in crate::cli) fn configuration_for(
             "expected a URL such as patroni://db1; for a file, write --config FILE".to_owned(),
         ));
     };
-    let problems = match runtime.block_on(detect::examine(&target, resolver)) {
-        Ok(cluster) => {
-            return Ok(watch::channel(with_possible_hook(describe(cluster)?).to_string()).1);
+    let examined = runtime.block_on(examine(&target, resolver));
+    let is_examined = examined.is_ok();
+    let text = match examined {
+        Ok(cluster) => describe(cluster, &stored)?,
+        Err(problems) => {
+            for problem in problems {
+                warn!("{}", problem.trim_start_matches("lb: ").trim());
+            }
+            let mut text =
+                runtime.block_on(ConfigText::unexamined(system, &target, &stored, resolver));
+            text.keep_searching();
+            text.keep_members(&stored);
+            text
         }
-        Err(problems) => problems,
     };
-    for problem in problems {
-        warn!("{}", problem.trim_start_matches("lb: ").trim());
+    let text = with_possible_hook(text);
+    if let Some(note) = text.describe_moved_ports() {
+        info!("{note}");
     }
-    let mut text =
-        with_possible_hook(runtime.block_on(ConfigText::unexamined(system, &target, resolver)));
-    text.keep_searching();
     let (sender, receiver) = watch::channel(text.to_string());
-    runtime.spawn(examine_later(target, resolver.clone(), text, sender));
+    let resolver = resolver.clone();
+    let mut updater = Updater {
+        target,
+        resolver,
+        text,
+        sender,
+    };
+    runtime.spawn(async move {
+        if !is_examined {
+            updater.wait_for_servers(&stored).await;
+        }
+        updater.wait_for_list().await;
+    });
     Ok(receiver)
 }
 
-async fn examine_later(
+/// Returns the members that the last agent has stored in the first of these directories. The agent
+/// reports a damaged file.
+pub(in crate::cli) fn stored_members(directories: [&Path; 2]) -> Vec<Member> {
+    let cache = directories.iter().find_map(|directory| {
+        let bytes = fs::read(directory.join(StateFile::Members.name())).ok()?;
+        serde_json::from_slice::<MemberCache>(&bytes).ok()
+    });
+    cache.unwrap_or_default().members_of(&"db".into()).to_vec()
+}
+
+/// Gives the running agent what could not be found at its start.
+struct Updater {
     target: Target,
     resolver: SystemResolver,
-    mut text: ConfigText,
+    text: ConfigText,
     sender: watch::Sender<String>,
-) {
-    let cluster = loop {
-        tokio::time::sleep(RETRY_INTERVAL).await;
-        if let Ok(cluster) = detect::examine(&target, &resolver).await {
-            break cluster;
+}
+
+impl Updater {
+    async fn wait_for_servers(&mut self, stored: &[Member]) {
+        let cluster = loop {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            if let Ok(cluster) = examine(&self.target, &self.resolver).await {
+                break cluster;
+            }
+        };
+        match describe(cluster, stored) {
+            Ok(examined) => self.text.set_pool(examined),
+            Err(failure) => error!("{failure}"),
         }
-    };
-    match describe(cluster) {
-        Ok(examined) => text.set_pool(examined),
-        Err(failure) => error!("{failure}"),
+        self.publish();
     }
-    let text = text.to_string();
-    if *sender.borrow() != text {
-        sender.send_replace(text);
+
+    /// Asks the hosts in turn for an optional member list, which may need a leader or a newer version
+    /// of the service.
+    async fn wait_for_list(&mut self) {
+        let mut interval = RETRY_INTERVAL;
+        while self.text.lacks_optional_list() {
+            tokio::time::sleep(interval).await;
+            interval = LIST_INTERVAL_MAX.min(2 * interval);
+            self.target.hosts.rotate_left(1);
+            if let Ok(cluster) = detect::examine(&self.target, &self.resolver).await {
+                self.text.set_list(&cluster);
+            }
+        }
+        self.publish();
+    }
+
+    fn publish(&self) {
+        let text = self.text.to_string();
+        if *self.sender.borrow() != text {
+            self.sender.send_replace(text);
+        }
     }
 }
 
+/// Examines the cluster, and checks that only the leader passes the URL's path.
+async fn examine<'a>(
+    target: &'a Target,
+    resolver: &SystemResolver,
+) -> Result<Cluster<'a>, Vec<String>> {
+    let mut cluster = detect::examine(target, resolver).await?;
+    let Some(path) = &target.path else {
+        return Ok(cluster);
+    };
+    let count = find_claimants(&cluster.approach, &cluster.resolved)
+        .await
+        .len();
+    let problem = format!(
+        "{count} nodes answer {} with status 200, which only the leader may do; if the page's content \
+         shows the role, run `lb init URL > lb.toml` with this URL, and then `lb run lb.toml`",
+        hide_query(path)
+    );
+    match count {
+        0 | 1 => {}
+        // A leader that is cut off must not prevent the start.
+        2 => cluster.doubt = Some(problem),
+        _ => {
+            cluster.findings.clear();
+            cluster.obstacle.get_or_insert(problem);
+        }
+    }
+    Ok(cluster)
+}
+
 /// Returns the configuration for an examined cluster, and logs the findings.
-fn describe(cluster: Cluster<'_>) -> Result<ConfigText, Failure> {
+fn describe(cluster: Cluster<'_>, stored: &[Member]) -> Result<ConfigText, Failure> {
     let mut cluster = without_obstacle(cluster)?;
     let system = cluster.system;
     if cluster.needs_login && !cluster.access.has_secret() {
@@ -115,6 +207,9 @@ fn describe(cluster: Cluster<'_>) -> Result<ConfigText, Failure> {
     let mut text = ConfigText::of(&cluster);
     if !cluster.has_list {
         text.keep_searching();
+    }
+    if cluster.may_have_list {
+        text.keep_members(stored);
     }
     Ok(text)
 }

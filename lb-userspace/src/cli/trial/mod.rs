@@ -93,7 +93,12 @@ impl Subject {
             haproxy: None,
         };
         if let Some(url) = paths[0].to_str().filter(|text| text.contains("://")) {
-            let text = init::configuration_for(url, access, (runtime, &SystemResolver::default()))?;
+            let text = init::configuration_for(
+                url,
+                access,
+                Vec::new(),
+                (runtime, &SystemResolver::default()),
+            )?;
             return Ok(own(ConfigSource::Text(text)));
         }
 

@@ -1,0 +1,100 @@
+//! Quotes the answers of the nodes for the operator.
+
+use lb_config::secrets::{HIDDEN, hide_passwords, hide_query};
+use lb_config::toml_text::format_value;
+
+use super::Answer;
+use super::fields::Field;
+use super::rule::{is_leader_name, is_own_name};
+use super::vocabulary::{ROLE_KEY, SECRET_KEY};
+
+/// Maximum number of listed fields. A page with metrics has hundreds that differ.
+const FIELDS_MAX: usize = 30;
+/// Maximum length of a word or a number that is shown although its key is unknown.
+const WORD_MAX: usize = 12;
+
+/// Returns a line for each node, with its status and its values in `fields`.
+pub(super) fn quote_answers(answers: &[Answer], fields: &[&Field]) -> Vec<String> {
+    let lines = answers.iter().enumerate().map(|(node, answer)| {
+        let mut parts = vec![format!("status {}", answer.page.status)];
+        parts.extend(fields.iter().map(|field| {
+            let name = answer.quote(field.place.name());
+            format!(
+                "{name} is {}",
+                answer.quote(field.value(node).unwrap_or("missing"))
+            )
+        }));
+        format!("  {}: {}", answer.server.line.address, parts.join(", "))
+    });
+    lines.collect()
+}
+
+/// Returns the lines that list the fields with different values.
+pub(super) fn list_differences(answers: &[Answer], fields: &[Field]) -> Vec<String> {
+    // In a text, any word is a key, so a key that only one node has may be a secret.
+    let is_listed = |field: &&Field| {
+        field.differs() && (field.is_json() || field.nodes_with(|_| true).len() > 1)
+    };
+    let mut differing = Vec::from_iter(fields.iter().filter(is_listed));
+    if differing.is_empty() {
+        return vec!["No field differs outside of lists. lb needs a page on which each node describes itself.".to_owned()];
+    }
+    differing.sort_by_key(|field| !ROLE_KEY.contains(&field.keys));
+    let mut lines = vec!["These fields differ:".to_owned()];
+    for field in differing.iter().take(FIELDS_MAX) {
+        let values = answers
+            .iter()
+            .enumerate()
+            .map(|(node, answer)| match field.value(node) {
+                Some(value) if may_be_secret(field, value) => HIDDEN.to_owned(),
+                Some(value) => answer.quote(value),
+                None => "missing".to_owned(),
+            });
+        let name = answers[0].quote(field.place.name());
+        lines.push(format!("  {name}: {}", Vec::from_iter(values).join(", ")));
+    }
+    if differing.len() > FIELDS_MAX {
+        lines.push(format!("  and {} more", differing.len() - FIELDS_MAX));
+    }
+    lines.extend(
+        differing
+            .iter()
+            .find_map(|field| describe_missing_name(answers, field)),
+    );
+    lines
+}
+
+fn may_be_secret(field: &Field, value: &str) -> bool {
+    let is_word = value.chars().all(char::is_alphabetic) || value.parse::<f64>().is_ok();
+    let is_name = is_own_name(field) || is_leader_name(field);
+    let is_harmless = is_name || is_word && value.len() <= WORD_MAX;
+    SECRET_KEY.contains(&field.keys) || !is_harmless
+}
+
+fn describe_missing_name(answers: &[Answer], field: &Field) -> Option<String> {
+    let mut nodes = answers.iter().zip(&field.values);
+    let (answer, _) = nodes.find(|(answer, name)| answer.page.status == 200 && name.is_none())?;
+    is_own_name(field).then(|| {
+        format!(
+            "{} has no name at {}, so lb cannot see when it leads. In hraftd, give -raddr an IP address.",
+            answer.server.line.address,
+            answer.quote(field.place.name())
+        )
+    })
+}
+
+/// Returns the table `role` with placeholders.
+pub(super) fn role_to_complete(path: &str, fields: &[Field]) -> String {
+    let path = format_value(&hide_query(path).into());
+    let condition = match fields.iter().any(Field::is_json) {
+        true => r#"{ pointer = "/FIELD", equals = "VALUE ON THE LEADER" }"#,
+        false => r#"{ body = "TEXT THAT ONLY THE LEADER SENDS" }"#,
+    };
+    format!("[pool.db.role]\npath = {path}\nleader = {condition}")
+}
+
+impl Answer {
+    fn quote(&self, text: &str) -> String {
+        self.inspector.excerpt(&hide_passwords(&hide_query(text)))
+    }
+}
