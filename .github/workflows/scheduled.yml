@@ -24,6 +24,7 @@ jobs:
           - bench
           - containers
           - d-engine
+          - raft-programs
           - drivers
           - kernels
           - newcomer

@@ -85,6 +85,13 @@ const OTHER_VERSIONS: [Server; 3] = [
 /// Its Patroni, from PyPI.
 const PATRONI_VERSION: &str = "4.1.5";
 
+/// SeaweedFS, for the suite `raft-programs`.
+pub const SEAWEEDFS: Server = Server {
+    packages: &["seaweedfs"],
+    version: "4.18",
+    programs: &["weed"],
+};
+
 /// Helm, which also checks the chart without a cluster.
 pub const HELM: Server = Server {
     packages: &["kubernetes-helm"],

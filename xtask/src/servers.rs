@@ -19,7 +19,7 @@ use crate::workspace::Workspace;
 type Requirement = (&'static str, &'static str);
 
 /// What the examples require, in addition to [`BENCHMARK_PROGRAMS`].
-const SERVERS: [Requirement; 23] = [
+const SERVERS: [Requirement; 24] = [
     ("redis-server", "redis-server"),
     ("redis-sentinel", "redis-sentinel"),
     ("patroni", "patroni"),
@@ -39,6 +39,10 @@ const SERVERS: [Requirement; 23] = [
     ("openssl", "openssl"),
     ("curl", "curl"),
     ("wrk", "wrk"),
+    (
+        "/usr/lib/python3/dist-packages/pysyncobj",
+        "python3-pysyncobj",
+    ),
     VIP_DAEMONS[0],
     VIP_DAEMONS[1],
     ("/usr/share/zookeeper/bin/zkServer.sh", "zookeeper"),
@@ -134,6 +138,13 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
         Suite::DEngine => vec![
             ("protoc", "protobuf-compiler"),
             ("/usr/include/google/protobuf", "libprotobuf-dev"),
+        ],
+        Suite::RaftPrograms => vec![
+            ("go", "golang-go"),
+            (
+                "/usr/share/gocode/src/github.com/hashicorp/raft",
+                "golang-github-hashicorp-raft-dev",
+            ),
         ],
         Suite::Tools => vec![
             PIP,

@@ -130,6 +130,9 @@ fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     if suites.contains(&Suite::Versions) {
         conda::install_other_versions();
     }
+    if suites.contains(&Suite::RaftPrograms) {
+        conda::install(&[conda::SEAWEEDFS]);
+    }
     if suites.contains(&Suite::Containers) {
         containers::prepare(workspace);
     }

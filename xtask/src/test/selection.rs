@@ -129,9 +129,9 @@ mod tests {
         assert_eq!(selected("servers"), [1, 2]);
         assert_eq!(selected("lab oldest-kernel"), [0, 3]);
         let names = "unit lab variants endurance acceptance upgrade package servers tools versions \
-            d-engine ansible containers bench old-upgrades oldest-kernel drivers kernels arm64";
+            d-engine raft-programs ansible containers bench old-upgrades oldest-kernel drivers kernels arm64";
         let selection = parse(names).unwrap();
-        assert!(selection.filter.is_none() && selection.whole_suites.len() == 19);
+        assert!(selection.filter.is_none() && selection.whole_suites.len() == 20);
     }
 
     #[test]

@@ -36,6 +36,8 @@ pub enum Suite {
     Versions,
     /// the example with the real d-engine
     DEngine,
+    /// SeaweedFS and a service on hashicorp/raft, with files from `lb init`
+    RaftPrograms,
     /// the Ansible roles, on three Debian systems with systemd
     Ansible,
     /// the Helm chart, the manifests and the Compose examples, in real Kubernetes and Docker
@@ -99,7 +101,7 @@ impl Suite {
             // These tests wait most of the time.
             Self::Lab | Self::Variants => 3 * cpus,
             Self::Unit => 2 * cpus + 1,
-            Self::Endurance | Self::Servers => 2 * cpus,
+            Self::Endurance | Self::Servers | Self::RaftPrograms => 2 * cpus,
             Self::Tools | Self::Package | Self::Upgrade | Self::Versions | Self::DEngine => cpus,
             // Each of these tests uses all CPUs.
             Self::Acceptance

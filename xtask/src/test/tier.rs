@@ -34,6 +34,7 @@ impl Tier {
             | Suite::Newcomer
             | Suite::Versions
             | Suite::DEngine
+            | Suite::RaftPrograms
             | Suite::Ansible
             | Suite::Containers
             | Suite::Bench
