@@ -25,6 +25,7 @@ mod mysql;
 mod mysql_group;
 mod nomad;
 mod one_host;
+mod own_service;
 pub mod patroni;
 mod postgresql;
 mod proxy_protocol;

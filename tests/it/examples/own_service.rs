@@ -1,0 +1,158 @@
+//! Raft programs that know nothing of `lb`. Each one gets its file from the `lb init` in its README.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use lb_tests::balancer::Balancer;
+use lb_tests::http::{self, Connection};
+use lb_tests::lab::{Lab, Spec, address};
+use lb_tests::wait::wait_for;
+use lb_tests::{binaries, privilege, privileged};
+
+use super::servers::{NodeFailure, Servers, directory_of};
+use super::systems::retry;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
+
+struct Program {
+    example: &'static str,
+    requirements: &'static [&'static str],
+    build: fn(&Path) -> Result<()>,
+    /// Sends a request that only succeeds on the leader, and returns a text with that node's address.
+    ask_leader: fn(SocketAddr) -> Result<String>,
+    read_path: &'static str,
+}
+
+impl Program {
+    fn expect_failovers(&self) {
+        privileged!();
+        if !privilege::has_requirements(self.requirements) {
+            return;
+        }
+        let lab = Lab::new(&Spec::for_test(3)).unwrap();
+        let mut servers = Servers::start_after(&lab, self.example, self.build).unwrap();
+        let file = retry(ELECTION_TIMEOUT, || self.init(&lab));
+        let file = file.unwrap_or_else(|error| panic!("{error:#}\n{}", servers.logs()));
+        let mut balancer = Balancer::with_configuration(&lab, &file).unwrap();
+        balancer.start_process().unwrap();
+        let expect_leader = |lost: Option<usize>| {
+            let successor = || {
+                let leader = lab.nat_client().enter(|| self.use_both_services());
+                leader.ok().filter(|&node| Some(node) != lost)
+            };
+            wait_for(ELECTION_TIMEOUT, successor)
+                .unwrap_or_else(|| panic!("{file}\n{}", balancer.output()))
+        };
+
+        let first = expect_leader(None);
+        lab.isolate(first).unwrap();
+        expect_leader(Some(first));
+        lab.end_isolation(first).unwrap();
+
+        let second = expect_leader(None);
+        servers.fail_node(&lab, second, NodeFailure::Kill).unwrap();
+        expect_leader(Some(second));
+        assert!(balancer.terminate().unwrap().success());
+    }
+
+    /// Runs the README's `lb init`, which must write the table `role` that the README shows.
+    fn init(&self, lab: &Lab) -> Result<String> {
+        let readme = fs::read_to_string(directory_of(self.example).join("README.md"))?;
+        let url = readme.split(' ').find(|word| word.starts_with("raft://"));
+        let mut command = Command::new(binaries::find("lb")?);
+        command.args(["init", url.context("no URL")?]);
+        let output = lab.balancer().enter(|| command.output())?;
+        ensure!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        let file = String::from_utf8(output.stdout)?;
+        let role = readme
+            .split("```")
+            .find_map(|block| block.strip_prefix("toml"));
+        ensure!(file.contains(role.context("no table")?), "{file}");
+        Ok(file)
+    }
+
+    /// Returns the node behind the write service.
+    fn use_both_services(&self) -> Result<usize> {
+        let mut leader = String::new();
+        // A balancer that ignores the roles would reach a follower.
+        for _ in 0..6 {
+            leader = (self.ask_leader)((address::BALANCER, 5000).into())?;
+        }
+        let read = http::get((address::BALANCER, 5001), self.read_path, REQUEST_TIMEOUT)?;
+        ensure!(read.status == 200);
+        (1..=3)
+            .find(|&id| leader.contains(&address::node(id).to_string()))
+            .context("no node")
+    }
+}
+
+fn increment(service: SocketAddr) -> Result<String> {
+    let answer = Connection::open(service, REQUEST_TIMEOUT)?.request("POST", "/counter", None)?;
+    ensure!(answer.status == 200);
+    Ok(answer.json()["node"].to_string())
+}
+
+#[test]
+fn pysyncobj_is_followed_through_a_partition_and_a_crash() {
+    let program = Program {
+        example: "pysyncobj",
+        requirements: &["/usr/lib/python3/dist-packages/pysyncobj"],
+        build: |_| Ok(()),
+        ask_leader: increment,
+        read_path: "/counter",
+    };
+    program.expect_failovers();
+}
+
+mod raft_programs {
+    use super::*;
+
+    fn build_counter(directory: &Path) -> Result<()> {
+        let mut go = Command::new("go");
+        go.args(["build", "counter.go"]).current_dir(directory);
+        go.envs([("GO111MODULE", "off"), ("GOPATH", "/usr/share/gocode")]);
+        let output = go.env("GOCACHE", directory.join("cache")).output()?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(())
+    }
+
+    #[test]
+    fn hashicorp_raft_is_followed_through_a_partition_and_a_crash() {
+        let program = Program {
+            example: "hashicorp-raft",
+            requirements: &["go", "/usr/share/gocode/src/github.com/hashicorp/raft"],
+            build: build_counter,
+            ask_leader: increment,
+            read_path: "/counter",
+        };
+        program.expect_failovers();
+    }
+
+    /// Followers forward other requests, so only this page shows which master has answered.
+    fn ask_master(service: SocketAddr) -> Result<String> {
+        let status = http::get(service, "/cluster/status", REQUEST_TIMEOUT)?.json();
+        ensure!(status["IsLeader"] == true);
+        Ok(status["Leader"].to_string())
+    }
+
+    #[test]
+    fn seaweedfs_is_followed_through_a_partition_and_a_crash() {
+        let program = Program {
+            example: "seaweedfs",
+            requirements: &["weed"],
+            build: |_| Ok(()),
+            ask_leader: ask_master,
+            read_path: "/cluster/status",
+        };
+        program.expect_failovers();
+    }
+}
