@@ -1,15 +1,13 @@
 //! Builds the binaries. This includes the eBPF programs, which are compiled by the build script of
 //! `lb-object`.
 
+pub mod artifacts;
 pub mod optimized;
 
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use lb_toolchain::output_of;
-use serde_json::Value;
 
 use crate::step::{run, step};
 use crate::workspace::Workspace;
@@ -114,20 +112,11 @@ impl<'a> Binaries<'a> {
         })
     }
 
-    /// Returns the path of the library `name`, as compiled by [`Self::build`].
-    pub fn library_path(self, workspace: &Workspace, name: &str) -> Result<PathBuf> {
+    /// Returns the arguments with which rustc finds `library`, as compiled by [`Self::build`].
+    pub fn link_arguments(self, workspace: &Workspace, library: &str) -> Result<Vec<String>> {
         let mut cargo = self.command(workspace);
-        cargo.arg("--message-format=json-render-diagnostics");
-        let messages = output_of(&mut cargo).context("the binaries do not compile")?;
-        let files = messages.lines().flat_map(|line| {
-            let message: Value = serde_json::from_str(line).unwrap_or_default();
-            let has_name = message["target"]["name"] == name;
-            let files = message["filenames"].as_array().cloned();
-            files.filter(|_| has_name).unwrap_or_default()
-        });
-        let mut files = files.filter_map(|file| Some(PathBuf::from(file.as_str()?)));
-        let library = files.find(|file| file.extension().is_some_and(|end| end == "rlib"));
-        library.with_context(|| format!("cargo built no library {name}"))
+        let messages = cargo_messages(cargo.arg("--quiet"), "the binaries do not compile")?;
+        artifacts::link_arguments(&messages, library)
     }
 
     fn command(self, workspace: &Workspace) -> Command {
@@ -158,6 +147,8 @@ pub fn cargo_messages(cargo: &mut Command, failure: &'static str) -> Result<Stri
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+
+    use lb_toolchain::output_of;
 
     use super::*;
 

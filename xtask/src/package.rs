@@ -145,11 +145,10 @@ fn make_binary(host: &Workspace, workspace: &Workspace, source: &Binaries<'_>) -
     fs::create_dir_all(workspace.output_directory("package"))?;
     licenses::write_file(workspace)?;
     step(format!("linking lb for glibc {}", zig::GLIBC), || {
-        let library = source.library_path(workspace, "lb_userspace")?;
-        let mut rustc = workspace.rustc(source.profile);
+        let mut rustc = workspace.rustc();
         rustc.arg(workspace.source("lb-userspace/src/main.rs"));
         rustc.args(["--crate-name", "lb", "--edition", "2024", "-O"]);
-        rustc.arg(format!("--extern=lb_userspace={}", library.display()));
+        rustc.args(source.link_arguments(workspace, "lb_userspace")?);
         rustc.arg(format!("-Clinker={}", linker.display()));
         rustc.args(["-Cstrip=symbols", "-o"]);
         run_command(rustc.arg(binary_path(workspace)))

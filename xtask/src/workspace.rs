@@ -1,7 +1,7 @@
 //! Paths of the workspace: source files, target directory and generated files.
 
 use std::env;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
@@ -22,6 +22,8 @@ const HUGE_PAGES: [(&str, &str); 2] = [
 pub struct Workspace {
     root: PathBuf,
     target: PathBuf,
+    /// True if the intermediate files are in `target`, whatever the user's `build.build-dir` is.
+    is_isolated: bool,
     is_proxy_only: bool,
     /// `None` if the workspace builds for this machine.
     cross: Option<CrossCompiler>,
@@ -44,16 +46,18 @@ impl Workspace {
         };
         Ok(Self {
             target,
+            is_isolated: false,
             ..Self::at(root)
         })
     }
 
-    /// Returns the workspace of another checkout.
+    /// Returns the workspace of another checkout, which shares no compiled crate with this one.
     pub fn at(root: PathBuf) -> Self {
         let target = root.join("target");
         Self {
             root,
             target,
+            is_isolated: true,
             is_proxy_only: false,
             cross: None,
         }
@@ -107,11 +111,11 @@ impl Workspace {
 
     /// Returns the path of a built binary.
     pub fn binary(&self, profile: Profile, name: &str) -> PathBuf {
-        self.build_directory(profile).join(name)
+        self.program_directory(profile).join(name)
     }
 
-    /// Returns cargo's output directory for a profile.
-    pub fn build_directory(&self, profile: Profile) -> PathBuf {
+    /// Returns the directory with the finished programs of a profile.
+    pub fn program_directory(&self, profile: Profile) -> PathBuf {
         match &self.cross {
             Some(cross) => self.target.join(cross.architecture.rust_target()),
             None => self.target.clone(),
@@ -119,16 +123,15 @@ impl Workspace {
         .join(profile.directory_name())
     }
 
-    /// Returns a `rustc` command that finds the crates that cargo has compiled with `profile`.
-    pub fn rustc(&self, profile: Profile) -> Command {
+    /// Returns cargo's target directory.
+    pub fn target_directory(&self) -> &Path {
+        &self.target
+    }
+
+    /// Returns a `rustc` command for the architecture of this workspace.
+    pub fn rustc(&self) -> Command {
         let cross = self.cross.as_ref();
-        let mut rustc = cross.map_or_else(usual_rustc, CrossCompiler::rustc);
-        // In a build for another architecture, the procedural macros have their own directory.
-        let macros = self.target.join(profile.directory_name());
-        for directory in [self.build_directory(profile), macros] {
-            rustc.arg(format!("-Ldependency={}/deps", directory.display()));
-        }
-        rustc
+        cross.map_or_else(usual_rustc, CrossCompiler::rustc)
     }
 
     /// Returns a `cargo` command in the root of the workspace.
@@ -137,6 +140,9 @@ impl Workspace {
         let mut command = Command::new(cargo);
         command.current_dir(&self.root).arg(subcommand);
         command.env("CARGO_TARGET_DIR", &self.target);
+        if self.is_isolated {
+            command.env("CARGO_BUILD_BUILD_DIR", &self.target);
+        }
         for (name, value) in HUGE_PAGES {
             command.env(name, env::var_os(name).unwrap_or_else(|| value.into()));
         }

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::env;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 
@@ -19,21 +19,16 @@ thread_local! {
     pub static USES_OTHER_VERSIONS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Returns the path of a binary of this workspace. Searches in `LB_BIN_DIR` if it is set, otherwise
-/// in the directory of the running executable and in its parent, because test binaries are in
-/// `target/debug/deps`.
+/// Names the directory with the binaries of this workspace. `cargo xtask test` sets it, because cargo
+/// may keep the test binaries anywhere.
+pub const DIRECTORY_VARIABLE: &str = "LB_BIN_DIR";
+
+/// Returns the path of a binary of this workspace. Without [`DIRECTORY_VARIABLE`], searches beside the
+/// running executable, and for a plain `cargo test`, in the directory of its profile.
 pub fn find(name: &str) -> Result<PathBuf> {
-    let directories: Vec<PathBuf> = match env::var_os("LB_BIN_DIR") {
+    let directories = match env::var_os(DIRECTORY_VARIABLE) {
         Some(directory) => vec![directory.into()],
-        None => {
-            let executable = env::current_exe()?;
-            executable
-                .ancestors()
-                .skip(1)
-                .take(2)
-                .map(PathBuf::from)
-                .collect()
-        }
+        None => directories_near(&env::current_exe()?),
     };
     for directory in &directories {
         let candidate = directory.join(name);
@@ -41,7 +36,19 @@ pub fn find(name: &str) -> Result<PathBuf> {
             return Ok(candidate);
         }
     }
-    bail!("binary `{name}` not found in {directories:?}; run: cargo xtask build")
+    bail!(
+        "binary `{name}` not found in {directories:?}; use `cargo xtask`, or set {DIRECTORY_VARIABLE}"
+    )
+}
+
+fn directories_near(executable: &Path) -> Vec<PathBuf> {
+    let is_profile = |path: &&Path| path.ends_with("debug") || path.ends_with("release");
+    let directories = [executable.parent(), executable.ancestors().find(is_profile)];
+    directories
+        .into_iter()
+        .flatten()
+        .map(PathBuf::from)
+        .collect()
 }
 
 /// Returns the `PATH` of this process, with the directory of the project's binaries first, and
@@ -56,4 +63,11 @@ pub fn search_path() -> Result<OsString> {
         .chain([CONDA_PROGRAMS.into()])
         .chain(env::split_paths(&old_path));
     Ok(env::join_paths(directories)?)
+}
+
+#[test]
+fn a_test_finds_the_programs_at_any_depth() {
+    for test in ["/t/debug/deps/it-1", "/t/debug/build/lb-tests/1/out/it-1"] {
+        assert!(directories_near(Path::new(test)).contains(&"/t/debug".into()));
+    }
 }

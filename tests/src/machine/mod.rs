@@ -206,8 +206,16 @@ impl Machine {
             // Busybox is last, because its `ip` does not support namespaces.
             format!("PATH={path}:/busybox"),
             format!("{SLOWNESS_VARIABLE}=20"),
-            program.display().to_string(),
         ];
+        if self.root.is_none() {
+            let programs = binaries::find("lb")?.with_file_name("");
+            command.push(format!(
+                "{}={}",
+                binaries::DIRECTORY_VARIABLE,
+                programs.display()
+            ));
+        }
+        command.push(program.display().to_string());
         command.extend_from_slice(arguments);
 
         let mut image = self.base_image(include_str!("init.sh"))?;

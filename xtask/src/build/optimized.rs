@@ -88,7 +88,7 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf> {
     // The next build for the lab gets its own `lb` back from cargo. A rename also replaces a program
     // that is running.
     let program = workspace.binary(Profile::Release, "lb");
-    fs::create_dir_all(workspace.build_directory(Profile::Release))?;
+    fs::create_dir_all(workspace.program_directory(Profile::Release))?;
     let copy = program.with_extension("new");
     fs::copy(workspace.binary(Profile::Dev, "lb"), &copy)
         .and_then(|_| fs::rename(&copy, &program))

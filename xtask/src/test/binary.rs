@@ -17,6 +17,8 @@ use crate::workspace::Workspace;
 
 /// The test binary with the tests that need root and the lab.
 const LAB: &str = "tests/it";
+/// Tells the tests where the programs are.
+const PROGRAMS_VARIABLE: &str = "LB_BIN_DIR";
 /// The test binary with the long simulations.
 const SIMULATIONS: &str = "simulator/simulations";
 /// Compiles [`SIMULATIONS`] again, which saves more time than it takes. In `Cargo.toml`, these settings
@@ -38,6 +40,8 @@ pub struct Binary {
     pub uses_lab: bool,
     pub package: PathBuf,
     pub executable: PathBuf,
+    /// The directory with `lb` and the other programs, if the same build has made them.
+    programs: Option<PathBuf>,
     /// The user and the group to run as, instead of those of this process.
     user: Option<(u32, u32)>,
 }
@@ -81,7 +85,14 @@ impl Binary {
 
     /// Returns the test binaries in cargo's output.
     pub fn from_messages(text: &str) -> Vec<Self> {
-        text.lines().filter_map(Self::from_message).collect()
+        let programs = text.lines().find_map(program_directory);
+        let binaries = text.lines().filter_map(Self::from_message);
+        binaries
+            .map(|binary| Self {
+                programs: programs.clone(),
+                ..binary
+            })
+            .collect()
     }
 
     /// Like [`Self::from_messages`], but only the tests in the lab keep the privileges of sudo. Some
@@ -110,6 +121,7 @@ impl Binary {
             name,
             package: package.to_owned(),
             executable: message["executable"].as_str()?.into(),
+            programs: None,
             user: None,
         })
     }
@@ -121,6 +133,11 @@ impl Binary {
             .current_dir(&self.package)
             .env("CARGO_MANIFEST_DIR", &self.package)
             .env("PATH", search_path_variable());
+        if let Some(programs) = &self.programs
+            && env::var_os(PROGRAMS_VARIABLE).is_none()
+        {
+            command.env(PROGRAMS_VARIABLE, programs);
+        }
         if let Some((user, group)) = self.user {
             command.uid(user).gid(group);
         }
@@ -136,6 +153,14 @@ impl Binary {
     }
 }
 
+/// Returns the directory of `lab`, if a line of cargo's output is about this program.
+fn program_directory(line: &str) -> Option<PathBuf> {
+    let message: Value = serde_json::from_str(line).ok()?;
+    let is_lab = message["target"]["name"] == "lab" && message["profile"]["test"] == false;
+    let program = message["executable"].as_str().filter(|_| is_lab)?;
+    Path::new(program).parent().map(Path::to_owned)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -148,6 +173,7 @@ mod tests {
             uses_lab: true,
             package: "/w/tests".into(),
             executable: "/t/it-1".into(),
+            programs: None,
             user: None,
         };
         assert_eq!(Binary::from_message(message), Some(expected));
@@ -158,6 +184,16 @@ mod tests {
             None
         );
         assert_eq!(Binary::from_message("not json"), None);
+    }
+
+    #[test]
+    fn the_programs_need_not_be_near_the_tests() {
+        let messages = r#"{"manifest_path":"/lab/Cargo.toml","target":{"name":"lab"},"profile":{"test":true},"executable":"/cache/out/lab-1"}
+            {"target":{"name":"lab"},"profile":{"test":false},"executable":"/t/debug/lab"}"#;
+        assert_eq!(
+            Binary::from_messages(messages)[0].programs,
+            Some("/t/debug".into())
+        );
     }
 
     #[test]
