@@ -103,6 +103,10 @@ fn main() -> ExitCode {
 }
 
 fn dispatch(command: Command) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        std::env::consts::OS == "linux",
+        "lb only builds and runs on Linux; use a virtual machine or a container"
+    );
     let workspace = Workspace::locate()?;
     match command {
         Command::Setup(options) => setup::run(&options),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use crate::{LLVM, RUST, TARGET, output_of, sources_directory};
+use crate::{BuildError, LLVM, RUST, TARGET, output_of, sources_directory};
 
 /// The compiler of Debian's packages.
 pub const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
@@ -98,7 +98,21 @@ impl Compiler {
     }
 
     /// Returns the shared library with this compiler's LLVM.
-    pub(crate) fn llvm_library(&self) -> Option<PathBuf> {
+    ///
+    /// # Errors
+    /// The compiler is linked statically with its LLVM.
+    pub fn llvm_library(&self) -> Result<PathBuf, BuildError> {
+        self.find_llvm_library().ok_or_else(|| {
+            BuildError::Failed(format!(
+                "{} has no shared LLVM library, as is usual with musl, but the linker for eBPF needs \
+                 one; build lb on a system with glibc, or only its proxy: cargo build --release \
+                 -p lb-userspace --features proxy-only",
+                self.program("rustc").display()
+            ))
+        })
+    }
+
+    fn find_llvm_library(&self) -> Option<PathBuf> {
         let mut ldd = Command::new("ldd");
         ldd.env_remove("LD_LIBRARY_PATH").arg(self.program("rustc"));
         let libraries = output_of(&mut ldd)?;
@@ -169,6 +183,21 @@ mod tests {
         for (llvm, fits) in [("21.1.8", false), ("22.1.2", true), ("23.1.0", false)] {
             assert_eq!(rustc(RUST, llvm, Path::new("/usr")).is_some(), fits);
         }
+    }
+
+    #[test]
+    fn a_compiler_without_a_shared_llvm_gets_no_advice_to_install_it_again() {
+        let root = tempfile::tempdir().unwrap();
+        create(&root.path().join("bin/rustc"));
+        let compiler = Compiler {
+            rustc: rustc(RUST, "22.1.2", root.path()).unwrap(),
+            core: Core::OwnSources,
+        };
+        let error = compiler.llvm_library().unwrap_err().to_string();
+        assert!(
+            error.contains("glibc") && !error.contains("setup"),
+            "{error}"
+        );
     }
 
     #[test]

@@ -3,6 +3,10 @@
 //! A stable compiler builds `core` from its sources, and bpf-linker loads the LLVM of that compiler.
 //! Nothing is installed here: `cargo xtask setup` does that. [`Build`] compiles the kernel programs.
 
+// xtask needs this crate, so it cannot print its own message there.
+#[cfg(not(unix))]
+compile_error!("lb only builds and runs on Linux; use WSL2 or a virtual machine");
+
 mod build;
 mod compiler;
 

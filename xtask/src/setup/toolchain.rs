@@ -91,6 +91,10 @@ pub fn install_compiler(sources: &[Source]) -> Result<()> {
 
 /// Compiles the linker.
 pub fn install_linker() -> Result<()> {
+    // Without this library, the linker would only fail after minutes of compiling.
+    if let Some(compiler) = Compiler::find() {
+        compiler.llvm_library()?;
+    }
     let mut cargo = Command::new("cargo");
     cargo.args(["install", "bpf-linker", "--version", LINKER_VERSION]);
     // Without optimization, bpf-linker compiles in half the time. It does not run slower, because
