@@ -3,7 +3,7 @@
 #[path = "../../tests/lab/src/capabilities.rs"]
 mod capabilities;
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 use std::sync::OnceLock;
@@ -95,7 +95,7 @@ impl Privileges {
         // A configuration can read secrets from the environment, and sudo logs its arguments. So
         // only the command's own variables become arguments, with those that sudo replaces.
         let mut sudo = Command::new("sudo");
-        sudo.args(["-E", "env"]);
+        sudo.args([keep_environment(), "env"]);
         let (path, home) = (search_path_variable(), env::var_os("HOME"));
         let replaced = [("PATH", Some(&*path)), ("HOME", home.as_deref())];
         let replaced = replaced.map(|(name, value)| (OsStr::new(name), value));
@@ -118,6 +118,32 @@ impl Privileges {
     }
 }
 
+/// Returns the option with which the installed sudo keeps the environment.
+fn keep_environment() -> &'static str {
+    static OPTION: OnceLock<String> = OnceLock::new();
+    OPTION.get_or_init(|| {
+        let output = Command::new("sudo").arg("--version").output();
+        let version = output
+            .map(|it| [it.stdout, it.stderr].concat())
+            .unwrap_or_default();
+        let names = env::vars_os().map(|(name, _)| name);
+        environment_option(&String::from_utf8_lossy(&version), names)
+    })
+}
+
+/// Returns the option that keeps these variables. sudo-rs ignores `-E`, and needs their names. The
+/// original sudo must not get the names, because it would log the values.
+fn environment_option(version: &str, names: impl Iterator<Item = OsString>) -> String {
+    if !version.contains("sudo-rs") {
+        return "-E".to_owned();
+    }
+    let is_set_by_sudo =
+        |name: &str| name.starts_with("SUDO_") || ["USER", "LOGNAME"].contains(&name);
+    let names = names.filter_map(|name| name.into_string().ok());
+    let names: Vec<String> = names.filter(|name| !is_set_by_sudo(name)).collect();
+    format!("--preserve-env={}", names.join(","))
+}
+
 /// Returns true if the user agrees and sudo works. Asks only once.
 fn can_use_sudo(action: &str) -> bool {
     static ANSWER: OnceLock<bool> = OnceLock::new();
@@ -126,7 +152,7 @@ fn can_use_sudo(action: &str) -> bool {
         sudo.args((!consent::is_interactive()).then_some("-n"));
         which("sudo").is_some()
             && consent::ask(&format!("Use sudo to {action}?"))
-            && output_of(sudo.args(["-E", "true"])).is_some()
+            && output_of(sudo.args([keep_environment(), "true"])).is_some()
     })
 }
 
@@ -162,10 +188,25 @@ mod tests {
     }
 
     #[test]
+    fn only_sudo_rs_gets_the_names_of_the_variables() {
+        let names = || {
+            ["CI", "SUDO_UID", "PASSWORD"]
+                .map(OsString::from)
+                .into_iter()
+        };
+        assert_eq!(environment_option("Sudo version 1.9.13p3", names()), "-E");
+        assert_eq!(
+            environment_option("sudo-rs 0.2.8", names()),
+            "--preserve-env=CI,PASSWORD"
+        );
+    }
+
+    #[test]
     fn a_command_keeps_its_arguments_and_variables_under_sudo() {
         let mut command = Command::new("/a/lab");
         command.arg("tour").env("A", "b");
         let line = command_line(&Privileges::Sudo.apply(command));
-        assert!(line.starts_with("sudo -E env PATH=") && line.ends_with(" A=b /a/lab tour"));
+        let start = format!("sudo {} env PATH=", keep_environment());
+        assert!(line.starts_with(&start) && line.ends_with(" A=b /a/lab tour"));
     }
 }
