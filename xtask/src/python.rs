@@ -15,7 +15,9 @@ pub fn install(package: &str, directory: &Path) -> Result<()> {
     step(format!("installing {package}"), || {
         let mut pip = Command::new(python);
         pip.args(["-m", "pip", "install", "--quiet", "--upgrade"]);
-        pip.args(["--disable-pip-version-check", "--root-user-action=ignore"]);
+        pip.arg("--disable-pip-version-check");
+        // Before 22.1, pip rejects this setting as an option, but ignores the variable.
+        pip.env("PIP_ROOT_USER_ACTION", "ignore");
         // Compiling all modules takes longer than the tests that import a few of them.
         pip.arg("--no-compile");
         pip.arg("--target").arg(directory).arg(package);

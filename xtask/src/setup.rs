@@ -7,6 +7,7 @@
 mod system;
 mod toolchain;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -29,7 +30,7 @@ const TOOLS: [(&str, &str); 4] = [
     ("curl", "curl"),
 ];
 /// Further programs that the tests in the lab use.
-const TEST_TOOLS: [(&str, &str); 2] = [("tmux", "tmux"), ("sysctl", "procps")];
+const TEST_TOOLS: [(&str, &str); 3] = [("tc", "iproute2"), ("tmux", "tmux"), ("sysctl", "procps")];
 /// libFuzzer is written in C++.
 const CPP_COMPILER: (&str, &str) = ("c++", "g++");
 /// The programs that the benchmarks compare with. nginx's stream module is not a program, see
@@ -213,7 +214,9 @@ fn plan(machine: &Machine) -> Result<Vec<Install>> {
     let tools = machine.missing_tools.iter();
     match machine.manager {
         Some(manager) if !machine.missing_tools.is_empty() => {
-            let packages = tools.map(|(_, package)| manager.name_of(package));
+            let packages = tools.map(|(program, package)| manager.package_of(program, package));
+            let mut seen = BTreeSet::new();
+            let packages = packages.filter(|&package| seen.insert(package));
             installs.push(Install::Packages(manager, packages.collect()));
         }
         _ => {
@@ -270,6 +273,19 @@ mod tests {
             ];
             assert_eq!(plan(&fresh(Some(manager))).unwrap(), expected);
         }
+    }
+
+    #[test]
+    fn fedora_has_a_separate_package_for_tc() {
+        let machine = Machine {
+            missing_tools: TEST_TOOLS.to_vec(),
+            ..fresh(Some(Manager::Dnf))
+        };
+        let packages = vec!["iproute-tc", "tmux", "procps-ng"];
+        assert_eq!(
+            plan(&machine).unwrap()[0],
+            Install::Packages(Manager::Dnf, packages)
+        );
     }
 
     #[test]

@@ -30,9 +30,10 @@ impl Manager {
         }
     }
 
-    /// Returns this manager's name for a Debian package.
-    pub fn name_of(self, package: &str) -> &str {
+    /// Returns this manager's package with `program`, which Debian has in `package`.
+    pub fn package_of<'a>(self, program: &str, package: &'a str) -> &'a str {
         match (self, package) {
+            (Self::Dnf, "iproute2") if program == "tc" => "iproute-tc",
             (Self::Dnf, "iproute2") => "iproute",
             (Self::Dnf, "procps") => "procps-ng",
             (Self::Dnf, "g++") => "gcc-c++",

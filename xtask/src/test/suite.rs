@@ -5,6 +5,10 @@ use clap::ValueEnum;
 
 use super::tier::EXTENDED_MODULE;
 
+/// All network namespaces share the kernel's table of neighbours, which has 1,024 entries by default.
+/// A lab with six hosts needs up to 30.
+const LABS_MAX: usize = 24;
+
 /// A group of tests with the same requirements. The suites start in this order. The doc comments are
 /// shown to the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -97,7 +101,7 @@ impl Suite {
 
     /// Returns how many processes with tests of this suite keep `cpus` busy.
     pub fn jobs(self, cpus: usize) -> usize {
-        match self {
+        let jobs = match self {
             // These tests wait most of the time.
             Self::Lab | Self::Variants => 3 * cpus,
             Self::Unit => 2 * cpus + 1,
@@ -114,6 +118,11 @@ impl Suite {
             | Self::Drivers
             | Self::Kernels
             | Self::Arm64 => 1,
+        };
+        if self == Self::Unit {
+            jobs
+        } else {
+            jobs.min(LABS_MAX)
         }
     }
 
@@ -133,6 +142,11 @@ pub fn modules(name: &str) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_machine_starts_no_more_labs_than_the_kernel_has_room_for() {
+        assert_eq!([2, 64].map(|cpus| Suite::Lab.jobs(cpus)), [6, LABS_MAX]);
+    }
 
     #[test]
     fn the_modules_of_a_test_select_its_suite() {
