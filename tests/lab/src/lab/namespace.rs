@@ -219,25 +219,17 @@ pub(super) fn remove(name: &str) -> Result<()> {
     // Ignore errors: nothing is mounted if the lab's process died after it created the file, but
     // before it mounted the namespace.
     let _ = unmount(&path, UnmountFlags::DETACH);
-    fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
-    let _ = remove_empty_directory();
-    Ok(())
+    // The directory stays, as with `ip netns delete`. It may only look empty: removing it would also
+    // remove what other mount namespaces have mounted on it.
+    fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
 }
 
 /// Creates the file that the namespace is mounted on, and its directory.
 fn make_file(path: &Path) -> io::Result<()> {
-    loop {
-        fs::create_dir_all(DIRECTORY)?;
-        let result = lock_directory().and_then(|_lock| {
-            make_directory_shared()?;
-            File::create_new(path)
-        });
-        match result {
-            // Another lab has removed the empty directory. Try again.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            result => return result.map(drop),
-        }
-    }
+    fs::create_dir_all(DIRECTORY)?;
+    let _lock = lock_directory()?;
+    make_directory_shared()?;
+    File::create_new(path).map(drop)
 }
 
 /// Makes the directory a shared mount, as `ip netns add` does. Otherwise a later `ip netns add`
@@ -247,16 +239,6 @@ fn make_directory_shared() -> io::Result<()> {
     if make_shared().is_err() {
         mount_bind(DIRECTORY, DIRECTORY)?;
         make_shared()?;
-    }
-    Ok(())
-}
-
-/// Removes the directory if it is empty, no matter which process has created it.
-fn remove_empty_directory() -> io::Result<()> {
-    let _lock = lock_directory()?;
-    if fs::read_dir(DIRECTORY)?.next().is_none() {
-        unmount(DIRECTORY, UnmountFlags::DETACH)?;
-        fs::remove_dir(DIRECTORY)?;
     }
     Ok(())
 }
