@@ -90,6 +90,15 @@ pub enum RequestError {
 
 fn explain_connect_error(socket: &Path, cause: &io::Error) -> String {
     let fix = "`systemctl status lb` shows why. If the agent has another socket, use --socket";
+    if cause.kind() == io::ErrorKind::NotFound
+        && socket.starts_with(run_dir::SYSTEM)
+        && let Some(own) = run_dir::socket_of_sudo_user()
+    {
+        let own = own.display();
+        return format!(
+            "your agent has no privileges, and uses {own}; run this command without sudo"
+        );
+    }
     match cause.kind() {
         io::ErrorKind::NotFound => format!("it does not run; {fix}"),
         io::ErrorKind::ConnectionRefused if run_dir::is_private_socket(socket) => {

@@ -75,6 +75,23 @@ pub(super) fn is_private_socket(socket: &Path) -> bool {
     directories.iter().any(|path| socket.parent() == Some(path))
 }
 
+/// Returns the socket of an agent that the caller of sudo has started without it. Root does not use
+/// this socket by default, because that user controls its answers.
+pub(super) fn socket_of_sudo_user() -> Option<PathBuf> {
+    let user: u32 = env::var("SUDO_UID").ok()?.parse().ok()?;
+    // sudo removes XDG_RUNTIME_DIR.
+    let directories = [
+        format!("/run/user/{user}/lb").into(),
+        fallback_directory(user),
+    ];
+    let sockets = directories.map(|directory| directory.join(SOCKET_NAME));
+    sockets.into_iter().find(|socket| socket.exists())
+}
+
+fn fallback_directory(user: u32) -> PathBuf {
+    format!("/tmp/lb-{user}").into()
+}
+
 fn uses_system_socket() -> bool {
     geteuid().is_root() || is_writable(&Path::new(SYSTEM).join(SOCKET_NAME))
 }
@@ -89,7 +106,7 @@ pub(super) fn private_directories() -> Vec<PathBuf> {
     let session = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     // After `su`, the variable can name the directory of another user.
     let session = session.filter(|path| path.is_absolute() && is_private(path));
-    let fallback = PathBuf::from(format!("/tmp/lb-{}", geteuid().as_raw()));
+    let fallback = fallback_directory(geteuid().as_raw());
     let session = session.map(|path| path.join("lb"));
     session.into_iter().chain([fallback]).collect()
 }
