@@ -22,6 +22,11 @@ pub const fn wildcard_of(listen: SocketAddr) -> SocketAddr {
 }
 
 impl Config {
+    /// Returns the services without the further listeners of wildcards.
+    pub fn configured_services(&self) -> impl Iterator<Item = &Service> + Clone {
+        self.services.values().filter(|it| !it.name.has_address())
+    }
+
     /// Returns the listeners of each expanded wildcard. The one with the name of the service comes first.
     pub fn wildcard_listeners(&self) -> BTreeMap<SocketAddr, Vec<SocketAddr>> {
         let mut wildcards = BTreeMap::<_, Vec<_>>::new();
@@ -61,7 +66,7 @@ impl Config {
     /// Returns how many addresses each wildcard can have in the tables, beside the loopback address.
     /// Half of the targets stay free for changes.
     pub fn wildcard_room(&self) -> usize {
-        let services = self.services.values().filter(|it| !it.name.has_address());
+        let services = self.configured_services();
         let servers = |it: &Service| self.pools.get(&it.pool).map_or(0, |it| it.servers.len());
         let room = |capacity: u32, size: &dyn Fn(&Service) -> usize| {
             let sum = |is_wildcard| -> usize {

@@ -137,7 +137,7 @@ impl Balancer {
             .validate(&layers, clock)
             .map_err(RequestError::Blocked)?;
         let response = Response::Reload(ReloadResponse {
-            services: config.services.len(),
+            services: config.configured_services().count(),
             pools: config.pools.len(),
             servers: config.pools.values().map(|pool| pool.servers.len()).sum(),
         });

@@ -1,11 +1,15 @@
 //! Writes the changes of the configuration to the log and to the history.
 
 use lb_api::{AgentEvent, EventKind, OverrideStatus, ReloadResponse};
+use lb_config::{Config, Service, wildcard_of};
 use lb_engine::balancer::Report;
 use lb_host::process::state_files::StateFiles;
 use tracing::{error, info, warn};
 
 use crate::operator::history::History;
+
+/// How many services the log of the start names. A range of ports can have thousands.
+const LISTENERS_LOGGED: usize = 20;
 
 /// Logs a report of the engine.
 pub(super) fn log(report: Report, history: &History, files: &StateFiles) {
@@ -55,6 +59,24 @@ pub(super) fn log(report: Report, history: &History, files: &StateFiles) {
                 ..AgentEvent::new(EventKind::Operator, text)
             });
         }
+    }
+}
+
+/// Logs where clients can connect.
+pub(super) fn log_listeners(config: &Config) {
+    let mut services = config.configured_services();
+    for service in services.by_ref().take(LISTENERS_LOGGED) {
+        let Service {
+            name, route, pool, ..
+        } = service;
+        let listen = match service.is_wildcard {
+            true => wildcard_of(service.listen),
+            false => service.listen,
+        };
+        info!("service {name} listens on {listen}: route {route} of pool {pool}");
+    }
+    if let more @ 1.. = services.count() {
+        info!("`lb status` lists these services, and {more} more");
     }
 }
 

@@ -211,6 +211,7 @@ async fn activate(
         return Err(cause);
     }
     main_loop.paths.log_start();
+    reports::log_listeners(&config);
     main_loop.web_server.configure(&config.web);
     main_loop
         .haproxy_socket
