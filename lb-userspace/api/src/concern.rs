@@ -10,7 +10,7 @@ mod turned_away;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use down::down_servers;
+use down::{down_servers, harmless_down_servers};
 use lb_common::tables::verdict::Reason;
 use lb_config::{Route, words};
 pub use peers::lasting;
@@ -145,7 +145,8 @@ impl Status {
             ));
         }
         concerns.extend(self.overrides_in_force());
-        concerns.extend(self.moving.iter().map(remaining_sessions));
+        concerns.extend(pools().flat_map(harmless_down_servers));
+        concerns.extend(self.merged_moves().iter().map(remaining_sessions));
         concerns.extend(self.services.iter().filter_map(uneven_load));
         concerns.sort_by_key(|concern| concern.urgency);
         concerns
@@ -187,10 +188,25 @@ impl Status {
 
     /// Returns the services without the further listeners of wildcards, which would only repeat each
     /// message.
-    fn configured_services(&self) -> impl Iterator<Item = &ServiceStatus> {
+    pub fn configured_services(&self) -> impl Iterator<Item = &ServiceStatus> {
         self.services
             .iter()
             .filter(|service| !service.name.has_address())
+    }
+
+    /// Returns `moving`, with one entry for all listeners of a wildcard.
+    fn merged_moves(&self) -> Vec<MovingStatus> {
+        let mut merged: BTreeMap<_, MovingStatus> = BTreeMap::new();
+        for target in &self.moving {
+            merged
+                .entry((target.service.without_address(), &target.server))
+                .and_modify(|sum| {
+                    sum.connections += target.connections;
+                    sum.sessions.merge(target.sessions.clone());
+                })
+                .or_insert_with(|| target.clone());
+        }
+        merged.into_values().collect()
     }
 
     /// Returns a message for each paused service, with the remaining time.
@@ -226,15 +242,10 @@ impl Status {
     }
 
     fn overrides_in_force(&self) -> Vec<Concern> {
-        let note = |summary, fix| Concern {
-            urgency: Urgency::Note,
-            what: summary,
-            mend: fix,
-        };
         if self.overrides.len() > NAMES_MAX {
             let summary = format!("{} servers have overrides.", self.overrides.len());
             let fix = "`lb status` lists them, and `lb clear` removes them.";
-            return vec![note(summary, fix.to_owned())];
+            return vec![note(summary, fix)];
         }
         let notes = self.overrides.iter().map(|server_override| {
             let server = format!("{}/{}", server_override.pool, server_override.server);
@@ -263,6 +274,13 @@ fn silent_targets(service: &ServiceStatus) -> Option<Concern> {
 fn remaining_sessions(target: &MovingStatus) -> Concern {
     let (pool, server) = (&target.pool, &target.server);
     let service = target.service.without_address();
+    if target.is_harmless {
+        let connections = count(target.connections, "connection");
+        return note(
+            format!("{pool}/{server} keeps {connections} of {service}."),
+            "It passes its checks; the service only prefers another one for new connections.",
+        );
+    }
     important_concern(
         format!(
             "{pool}/{server} no longer suits {service}, but keeps {}: {}.",
@@ -467,6 +485,13 @@ fn important_concern(summary: impl Into<String>, fix: impl Into<String>) -> Conc
     Concern {
         urgency: Urgency::Soon,
         ..urgent_concern(summary, fix)
+    }
+}
+
+fn note(summary: impl Into<String>, effect: impl Into<String>) -> Concern {
+    Concern {
+        urgency: Urgency::Note,
+        ..urgent_concern(summary, effect)
     }
 }
 

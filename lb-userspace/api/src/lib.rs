@@ -21,6 +21,7 @@ mod rebalance;
 mod sessions;
 mod text;
 mod trace;
+mod view;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -465,6 +466,9 @@ pub struct ServerStatus {
     /// True for a replica that receives nothing from the working leader.
     #[serde(default)]
     pub is_disconnected: bool,
+    /// True if it is DOWN, and has passed its last check, but fewer than `rise` in a row.
+    #[serde(default)]
+    pub is_rising: bool,
 }
 
 words! {

@@ -111,6 +111,9 @@ pub struct MovingStatus {
     pub connections: u64,
     /// What they are doing.
     pub sessions: BusySessions,
+    /// True if the server is fit for these connections, and the service only prefers another server.
+    #[serde(default)]
+    pub is_harmless: bool,
 }
 
 #[cfg(test)]

@@ -108,6 +108,8 @@ pub enum Notice {
         code: &'static str,
         /// Details of the check. If `code` is empty, a description of the cause.
         detail: String,
+        /// True if the check has only failed because the server does not lead, and another one may.
+        only_follows: bool,
     },
     /// A pool has a new leader, or no longer has one.
     Leader {
@@ -208,7 +210,11 @@ impl Notice {
     #[must_use]
     pub const fn needs_attention(&self) -> bool {
         match self {
-            Self::Server { state, .. } => matches!(state, ServerState::Down),
+            Self::Server {
+                state,
+                only_follows,
+                ..
+            } => matches!(state, ServerState::Down) && !*only_follows,
             Self::Leader { to, .. } => to.is_none(),
             Self::Problem { problem, .. } => problem.is_some(),
             Self::Service { state, .. } => matches!(state, ServiceState::NoTarget),
@@ -228,6 +234,7 @@ impl fmt::Display for Notice {
                 state,
                 code,
                 detail,
+                only_follows,
             } => {
                 write!(out, "server {pool}/{server} is {state}")?;
                 let words = [*code, detail].into_iter().filter(|word| !word.is_empty());
@@ -235,7 +242,11 @@ impl fmt::Display for Notice {
                 match &words[..] {
                     [] => Ok(()),
                     words => write!(out, ": {}", words.join(" ")),
+                }?;
+                if *only_follows && *state == ServerState::Down {
+                    write!(out, "; it does not lead")?;
                 }
+                Ok(())
             }
             Self::Leader {
                 pool,

@@ -284,7 +284,11 @@ impl CheckReport {
         match self.outcome {
             Outcome::ConnectFailed => Some(CheckCause::Network),
             _ if self.only_check_port_refuses() => Some(CheckCause::OnlyCheckPort),
-            Outcome::UnexpectedStatus if self.only_denies_leading() => Some(CheckCause::NotLeader),
+            Outcome::UnexpectedStatus | Outcome::UnexpectedContent
+                if self.only_denies_leading() =>
+            {
+                Some(CheckCause::NotLeader)
+            }
             Outcome::UnexpectedStatus | Outcome::UnexpectedContent if has_no_role => {
                 Some(CheckCause::NoRole)
             }
@@ -316,10 +320,14 @@ impl CheckReport {
             .any(|it| matches!(it, Some(Outcome::LoginRejected | Outcome::LoginRequired)))
     }
 
-    fn only_denies_leading(&self) -> bool {
+    /// Returns true if the answer is that of a healthy follower that cannot call itself a replica.
+    pub(crate) fn only_denies_leading(&self) -> bool {
         // The followers of orchestrator answer 404, and those of Vault 429 or 473.
-        matches!(self.http_status, Some(404 | 429 | 473 | 503))
-            && self.role.as_ref().is_some_and(|report| report.may_follow)
+        matches!(self.http_status, Some(200 | 404 | 429 | 473 | 503))
+            && self
+                .role
+                .as_ref()
+                .is_some_and(|report| report.may_follow && !report.fails_check_path)
     }
 
     /// Returns true if the port for clients has refused the connection.
@@ -486,6 +494,8 @@ pub struct RoleReport {
     /// True if it may only lack a role because the request has failed. The engine sets this, because it
     /// knows the earlier answers.
     pub is_error: bool,
+    /// True if the server has failed `check.path`, so it is unhealthy in any role.
+    pub fails_check_path: bool,
     /// True if it has no connection to the server from which it replicates.
     pub is_disconnected: bool,
     /// If the reported term is not a number, the beginning of the reported text.

@@ -496,6 +496,15 @@ impl Pool {
         let refusal = self
             .refusal(index)
             .map(|refusal| ("", format!("it {refusal}")));
+        let cause = member
+            .last_check
+            .as_ref()
+            .and_then(|(report, _)| report.cause());
+        // If all servers answer like followers, the path of the check may be wrong.
+        let may_lead = |other: &Member| other.is_unchecked() || other.phase.is_up();
+        let only_follows = refusal.is_none()
+            && cause == Some(lb_api::CheckCause::NotLeader)
+            && self.members.iter().any(may_lead);
         let (code, detail) = refusal.unwrap_or_else(|| member.state_reason(state));
         actions.push(Action::Notice(Notice::Server {
             pool: self.name.clone(),
@@ -503,6 +512,7 @@ impl Pool {
             state,
             code,
             detail,
+            only_follows,
         }));
     }
 

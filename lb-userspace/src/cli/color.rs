@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal};
 use std::sync::OnceLock;
 
 use crossterm::style::{Color, Stylize as _};
+use lb_api::{PoolStatus, ServerStatus};
 
 /// The severity that a color stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +25,11 @@ impl Severity {
             "DOWN" | "no-target" | "table-full" => Some(Self::Bad),
             _ => None,
         }
+    }
+
+    /// Returns the severity of a server's state. A healthy follower that is DOWN has none.
+    pub(super) fn for_server(pool: &PoolStatus, server: &ServerStatus) -> Option<Self> {
+        Self::for_state(server.state.word()).filter(|_| !pool.is_unused_follower(server))
     }
 
     /// Returns a color that is readable on light and dark backgrounds.

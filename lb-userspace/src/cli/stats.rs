@@ -5,11 +5,12 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use lb_api::{
-    ConnectionLogStats, ServiceStats, Stats, TableStats, TargetStats, UnconfirmedResets,
+    ConnectionLogStats, ServiceStats, Stats, Status, TableStats, TargetStats, UnconfirmedResets,
     VerdictStats, path, printable, rate, show_stat,
 };
 
-use super::table::{Table, per_second, quantity};
+use super::color::Severity;
+use super::table::{Table, or_dash, per_second, quantity};
 use super::watch::Watch;
 use super::{Connection, Failure, client};
 
@@ -47,7 +48,9 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
         connection.show(path::STATS, out, |stats: &Stats, out| {
             let at = Instant::now();
             let rates = previous.as_ref().map(|previous| Rates::new(previous, at));
-            print(stats, rates.as_ref(), out)?;
+            // Without the status, the counters are still worth printing.
+            let status = client::fetch(&connection.socket, path::STATUS).unwrap_or_default();
+            print(stats, &status, rates.as_ref(), out)?;
             let stats = stats.clone();
             previous = Some(PreviousStats { stats, at });
             Ok(())
@@ -97,7 +100,12 @@ impl<'a> Rates<'a> {
     }
 }
 
-fn print(stats: &Stats, rates: Option<&Rates<'_>>, out: &mut dyn Write) -> io::Result<()> {
+fn print(
+    stats: &Stats,
+    status: &Status,
+    rates: Option<&Rates<'_>>,
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let Stats {
         verdicts,
         services,
@@ -110,7 +118,7 @@ fn print(stats: &Stats, rates: Option<&Rates<'_>>, out: &mut dyn Write) -> io::R
     print_services(services, rates, out)?;
     if !targets.is_empty() {
         writeln!(out)?;
-        print_targets(targets, rates, out)?;
+        print_targets(targets, status, rates, out)?;
     }
     writeln!(out)?;
     print_verdicts(verdicts, rates, out)?;
@@ -151,6 +159,7 @@ fn print_services(
 /// for both.
 fn print_targets(
     targets: &[TargetStats],
+    status: &Status,
     rates: Option<&Rates<'_>>,
     out: &mut dyn Write,
 ) -> io::Result<()> {
@@ -181,7 +190,36 @@ fn print_targets(
             .right("PKTS-OUT", |target| quantity(target.packets_out))
             .right("BYTES-OUT", |target| quantity(target.bytes_out)),
     };
-    table.print(out)
+    add_state_and_role(table, status).print(out)
+}
+
+/// Adds the columns about each target's server. A server that was removed has dashes.
+fn add_state_and_role<'a>(
+    table: Table<'a, TargetStats>,
+    status: &Status,
+) -> Table<'a, TargetStats> {
+    let pools: HashMap<_, _> = status
+        .services
+        .iter()
+        .map(|it| (&it.name, &it.pool))
+        .collect();
+    let servers: HashMap<_, _> = status
+        .servers()
+        .map(|(pool, server)| ((&pool.name, server.name.clone()), (pool, server)))
+        .collect();
+    let find = |target: &TargetStats| {
+        let pool = *pools.get(&target.service)?;
+        servers.get(&(pool, target.server.clone()))
+    };
+    table
+        .colored("STATE", |target| match find(target) {
+            Some((pool, server)) => (server.state.to_string(), Severity::for_server(pool, server)),
+            None => ("-".to_owned(), None),
+        })
+        .left("ROLE", |target| {
+            let found = find(target).filter(|(pool, _)| pool.has_roles);
+            or_dash(found.map(|(pool, server)| pool.role_label(server)))
+        })
 }
 
 /// Prints the verdicts that have occurred. `--json` has all of them.

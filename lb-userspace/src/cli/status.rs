@@ -50,7 +50,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         hook: _,
         pid,
         uptime_ms,
-        services,
+        services: _,
         pools,
         draining,
         moving: _,
@@ -127,7 +127,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         print_peer(peer, out)?;
     }
     writeln!(out)?;
-    print_services(services, *table_full, out)?;
+    print_services(&status.merged_services(), *table_full, out)?;
     for pool in pools {
         writeln!(out)?;
         print_pool(pool, concerns, out)?;
@@ -230,29 +230,7 @@ fn print_services(
     table_is_full: bool,
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let open = |service: &ServiceStatus| -> u64 {
-        // Agents of older versions only count the connections of each target.
-        let counts = service.targets.iter().map(|target| target.connections);
-        service.connections.unwrap_or_else(|| counts.sum())
-    };
-    // The further listeners of a wildcard follow the first one, and have its targets and its queue.
-    let (mut rows, mut indices) = (
-        Vec::<ServiceStatus>::new(),
-        std::collections::BTreeMap::new(),
-    );
-    for service in services {
-        let index = *indices
-            .entry(service.name.without_address())
-            .or_insert(rows.len());
-        match rows.get_mut(index) {
-            Some(row) => {
-                row.connections = Some(open(row) + open(service));
-                row.listen = lb_config::wildcard_of(row.listen);
-            }
-            None => rows.push(service.clone()),
-        }
-    }
-    let mut table = Table::new(&rows)
+    let mut table = Table::new(services)
         .left("SERVICE", |service| service.name.to_string())
         .left("LISTEN", |service| service.listen.to_string())
         .left("ROUTE", |service| service.route.to_string())
@@ -260,7 +238,7 @@ fn print_services(
         .state("STATE", |service| {
             service.state.label(table_is_full).to_owned()
         })
-        .right("OPEN", |service| open(service).to_string());
+        .right("OPEN", |service| service.open().to_string());
     if services.iter().any(|service| service.queue.is_some()) {
         table = table.right("WAITING", waiting);
     }
@@ -324,13 +302,15 @@ fn print_pool(pool: &PoolStatus, concerns: &[Concern], out: &mut dyn Write) -> i
     let mut table = Table::new(&pool.servers)
         .left("SERVER", |server| server.name.to_string())
         .left("ADDRESS", server_address)
-        .state("STATE", |server| server.state.to_string())
+        .colored("STATE", |server| {
+            (server.state.to_string(), Severity::for_server(pool, server))
+        })
         .right("SINCE", |server| duration(server.since_ms));
     if any_server(|server| describe_weight(server) != "1") {
         table = table.left("WEIGHT", describe_weight);
     }
     table = table
-        .left("ROLE", |server| server.role.to_string())
+        .left("ROLE", |server| pool.role_label(server).to_owned())
         .right("TERM", |server| or_dash(server.term));
     if any_server(|server| server.lag.is_some()) {
         table = table.right("LAG", lag);

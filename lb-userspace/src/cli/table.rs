@@ -40,9 +40,22 @@ impl<'a, T> Table<'a, T> {
 
     /// Adds a left-aligned column with states, in their colors.
     pub(super) fn state(self, title: &str, text: impl Fn(&T) -> String) -> Self {
-        self.column(title, CellAlignment::Left, |item| {
+        self.colored(title, |item| {
             let text = text(item);
-            match Severity::for_state(&text) {
+            let severity = Severity::for_state(&text);
+            (text, severity)
+        })
+    }
+
+    /// Adds a left-aligned column in which each cell has the color of its severity.
+    pub(super) fn colored(
+        self,
+        title: &str,
+        cell: impl Fn(&T) -> (String, Option<Severity>),
+    ) -> Self {
+        self.column(title, CellAlignment::Left, |item| {
+            let (text, severity) = cell(item);
+            match severity {
                 Some(severity) => create_cell(&text).fg(severity.color()),
                 None => create_cell(&text),
             }

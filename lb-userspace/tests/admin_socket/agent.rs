@@ -334,6 +334,7 @@ fn server(number: u8, state: ServerState, role: Role, check: Option<CheckStatus>
         rejects_login: false,
         is_disconnected: false,
         is_removed: false,
+        is_rising: false,
         agent: None,
         why: vec![
             "checks: UP".to_owned().into(),

@@ -40,8 +40,8 @@ const STATS: &str = "\
 SERVICE   LISTEN           CONNECTIONS  REFUSED
 kv-write  10.0.0.100:8080        20000        6
 
-SERVICE   SERVER  ID  OPEN  TOTAL  REFUSED  PKTS-IN  BYTES-IN  PKTS-OUT  BYTES-OUT
-kv-write  n1       1     3  20000        1   140.0k      9.8M    120.0k      88.8M
+SERVICE   SERVER  ID  OPEN  TOTAL  REFUSED  PKTS-IN  BYTES-IN  PKTS-OUT  BYTES-OUT  STATE  ROLE
+kv-write  n1       1     3  20000        1   140.0k      9.8M    120.0k      88.8M  UP     leader
 
 VERDICT   REASON       PACKETS   BYTES
 transmit  established    12.3M  740.7M

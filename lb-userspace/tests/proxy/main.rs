@@ -7,6 +7,7 @@ mod changed_files;
 mod container;
 mod giving_up;
 mod hanging;
+mod healthy;
 mod imported;
 mod init;
 mod kubernetes;

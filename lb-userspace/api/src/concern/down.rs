@@ -4,12 +4,18 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use super::{Concern, important_concern, join_names, names_in_pool};
+use super::{Concern, important_concern, join_names, leader_advice, names_in_pool, note};
 use crate::{CheckCause, CheckStatus, PoolStatus, ServerState, ServerStatus};
 
 /// How to fix a check that lacks valid credentials.
 const CREDENTIALS_FIX: &str = "The server expects credentials: see `login` of its pool or `headers` \
     of its check, and the permissions of the token.";
+
+/// What happens next to a server whose checks pass again.
+const RISING: &str = "A server is UP once `check.rise` checks have passed in a row.";
+
+/// Why a healthy follower can be DOWN.
+const UNUSED_FOLLOWER: &str = "A follower is only UP, and gets reads, if it passes `role.replica`.";
 
 /// Servers that are DOWN for the same reason, each with its last check.
 struct Failure<'a> {
@@ -35,6 +41,7 @@ fn failures(pool: &PoolStatus) -> Vec<Failure<'_>> {
             first_code,
             lacks_credentials,
             obstacle(check),
+            (server.is_rising, pool.is_unused_follower(server)),
             (
                 server.is_removed,
                 server.lagging && server.role == crate::Role::Replica,
@@ -66,6 +73,12 @@ impl Failure<'_> {
         if server.is_removed {
             return "The cluster has removed it: remove it from the configuration, too.".to_owned();
         }
+        if server.is_rising {
+            return RISING.to_owned();
+        }
+        if pool.is_unused_follower(server) {
+            return UNUSED_FOLLOWER.to_owned();
+        }
         if self.lacks_credentials {
             return CREDENTIALS_FIX.to_owned();
         }
@@ -89,8 +102,7 @@ impl Failure<'_> {
                 "Connections to {address} fail in the network: check the routes and the firewalls."
             );
         }
-        let is_follower = check.cause == Some(CheckCause::NotLeader) && pool.leader.is_some();
-        if check.http_status == Some(404) && !is_follower {
+        if check.http_status == Some(404) {
             let fix = advice
                 .unknown_path
                 .as_deref()
@@ -98,8 +110,7 @@ impl Failure<'_> {
             return format!("It does not know this path. {fix}");
         }
         if check.cause == Some(CheckCause::NotLeader) {
-            return "It runs, but does not lead. That is normal for a follower, which is only UP if it \
-                    passes `role.replica`.".to_owned();
+            return format!("It runs, but does not lead. {}", leader_advice(pool));
         }
         let is_own_word = check.cause == Some(CheckCause::NoRole)
             || check.detail.starts_with("unexpected result");
@@ -140,6 +151,9 @@ pub(super) fn down_servers(pool: &PoolStatus, leaders: &BTreeSet<SocketAddr>) ->
         failure
             .servers
             .retain(|(server, _)| !server.is_full && !only_leads_elsewhere(pool, server, leaders));
+        failure
+            .servers
+            .retain(|(server, _)| !server.is_rising && !pool.is_unused_follower(server));
     }
     failures.retain(|failure| !failure.servers.is_empty());
     // `turned_away` reports the servers that cannot be checked.
@@ -183,6 +197,30 @@ pub(super) fn down_servers(pool: &PoolStatus, leaders: &BTreeSet<SocketAddr>) ->
         important_concern(summary, failure.fix(pool))
     });
     concerns.collect()
+}
+
+/// Returns notes about the servers that are DOWN, but need no operator.
+pub(super) fn harmless_down_servers(pool: &PoolStatus) -> impl Iterator<Item = Concern> {
+    let describe = |servers: Vec<&ServerStatus>, [singular, plural]: [&str; 2], effect| {
+        let words = match servers.len() {
+            0 => return None,
+            1 => singular,
+            _ => plural,
+        };
+        Some(note(
+            format!("{} {words}.", names_in_pool(pool, &servers)),
+            effect,
+        ))
+    };
+    let rising = pool.servers.iter().filter(|it| it.is_rising);
+    let rising = describe(rising.collect(), ["is coming up", "are coming up"], RISING);
+    let followers = pool.servers.iter().filter(|it| pool.is_unused_follower(it));
+    let followers = describe(
+        followers.collect(),
+        ["is a follower", "are followers"],
+        UNUSED_FOLLOWER,
+    );
+    rising.into_iter().chain(followers)
 }
 
 /// Returns true for the leader of another pool. A pool whose check selects the replicas always lacks it.

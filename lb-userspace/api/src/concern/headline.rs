@@ -18,6 +18,7 @@ fn trouble(server: &ServerStatus) -> Option<Words> {
         _ if check.is_inconclusive() => ["cannot be checked"; 2],
         _ if server.state != ServerState::Down => return None,
         _ if server.refusal.is_some() => ["is not in the cluster", "are not in the cluster"],
+        _ if server.is_rising => ["is coming up", "are coming up"],
         (_, Some(CheckCause::NotLeader)) => return None,
         _ if matches!(check.http_status, Some(401 | 403)) => {
             ["rejects the checks' login", "reject the checks' login"]

@@ -350,3 +350,47 @@ fn the_effects_of_an_interface_that_is_down_are_not_reported() {
         ["now: Clients cannot reach this balancer. The interface eth0 is down."]
     );
 }
+
+#[test]
+fn a_follower_that_is_down_is_only_a_problem_without_a_leader() {
+    for (http_status, fix) in [(404, "does not know this path"), (429, "does not lead")] {
+        let check = json!({
+            "code": "L7STS", "cause": "not-leader", "http_status": http_status,
+            "detail": "", "took_ms": 1, "ago_ms": 1,
+        });
+        let servers = json!([server("n2", "DOWN", check)]);
+        let healthy = texts(&status(servers.clone(), json!({ "leader": "n1" }))).concat();
+        assert!(
+            healthy.starts_with("note: n2 of kv is a follower."),
+            "{healthy}"
+        );
+        let broken = texts(&status(servers, json!({}))).concat();
+        assert!(
+            broken.starts_with("now: ") && broken.contains(fix),
+            "{broken}"
+        );
+    }
+}
+
+#[test]
+fn the_remaining_connections_of_a_wildcard_are_one_warning_unless_they_are_harmless() {
+    for (is_harmless, start) in [
+        (true, "note: kv/n2 keeps 4 connections of read."),
+        (
+            false,
+            "soon: kv/n2 no longer suits read, but keeps 4 connections",
+        ),
+    ] {
+        let moving = ["read", "read@127.0.0.1"].map(|service| {
+            json!({
+                "id": 1, "service": service, "pool": "kv", "server": "n2",
+                "connections": 2, "sessions": {}, "is_harmless": is_harmless,
+            })
+        });
+        let texts = texts(&status(
+            json!([]),
+            json!({ "leader": "n1", "moving": moving }),
+        ));
+        assert!(texts.len() == 1 && texts[0].starts_with(start), "{texts:?}");
+    }
+}

@@ -136,6 +136,8 @@ pub struct Findings {
     pub http_status: Option<u16>,
     pub identity: Identity,
     pub is_last_resort: bool,
+    /// How the server has said that it does not lead, in a few words.
+    pub denial: Option<String>,
     /// How a new login has failed, if the check has passed in an open session.
     new_login: Option<Outcome>,
     settings: Option<Arc<CheckSettings>>,
@@ -182,10 +184,12 @@ impl Findings {
             // The term of a candidate must not depose a leader.
             (report.role, report.term) = (Role::Replica, None);
         }
-        (
-            Outcome::LastResort,
-            format!("only as the last resort: {detail}"),
-        )
+        let may_follow = self.role.as_ref().is_some_and(|report| report.may_follow);
+        let detail = match &self.denial {
+            Some(denial) if may_follow => format!("follower ({denial})"),
+            _ => format!("only as the last resort: {detail}"),
+        };
+        (Outcome::LastResort, detail)
     }
 }
 

@@ -116,6 +116,9 @@ async fn check_path_and_role(
     {
         add_passed_pages(session, check, report).await?;
     }
+    if let Some(report) = &mut found.role {
+        report.fails_check_path = !result.0.passed();
+    }
     // The role is requested even if the request to the check path failed, because the engine
     // must always learn that a leader has lost its role.
     Ok(if result.0.passed() {
@@ -209,6 +212,14 @@ async fn find_first_role(
             return Ok((Outcome::Answered, status_text));
         }
         first_status.get_or_insert(answer.status.as_u16());
+        found.denial.get_or_insert_with(|| match unmet_condition {
+            Some(condition) => role_report::describe_mismatch(peer, condition, &answer_content),
+            None => format!(
+                "{} at {}",
+                answer.status.as_u16(),
+                peer.redact_setting(path)
+            ),
+        });
         failure_details.push(match unmet_condition {
             Some(condition) => format!(
                 "{status_text}, but {}",
@@ -247,6 +258,11 @@ async fn find_role_by_answer(
     found.role = Some(report);
     if !result.0.passed() {
         found.http_status.get_or_insert(answer.status.as_u16());
+        found.denial = Some(role_report::describe_mismatch(
+            peer,
+            conditions.0,
+            &answer_content,
+        ));
     }
     Ok(result)
 }

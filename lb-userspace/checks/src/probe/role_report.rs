@@ -42,6 +42,7 @@ pub fn parse(
         has_both_roles: false,
         may_follow: false,
         is_error: false,
+        fails_check_path: false,
         is_disconnected: (check.disconnected.as_ref())
             .is_some_and(|condition| condition.matches(answer)),
         unreadable_term: term_text

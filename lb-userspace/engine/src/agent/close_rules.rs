@@ -73,7 +73,7 @@ impl Agent {
     fn notice_of_move(&self, id: TargetId) -> Option<Notice> {
         let (service, pool, member, candidate) = self.server_of_target(id)?;
         Some(Notice::Move {
-            service: service.name.clone(),
+            service: service.name.without_address(),
             pool: pool.name.clone(),
             server: member.server.name.clone(),
             reason: why_unused(service, true, (member, &candidate)),

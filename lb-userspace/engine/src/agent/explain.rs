@@ -200,6 +200,7 @@ fn role(pool: &Pool, member: &Member) -> Option<String> {
     let (term, lag) = (term.unwrap_or_default(), lag.unwrap_or_default());
     let claim = match pool.fails_with_lag(member) {
         true => "it fails the check for replicas, but replicates".to_owned(),
+        false if member.only_follows() => "it reports that it does not lead".to_owned(),
         false => report.role.claim_text(),
     };
     Some(format!("role: {claim}{term}{rejection}{lag}"))
@@ -313,6 +314,10 @@ pub(super) fn why_unused(
         (Usability::Up, _) if service.algorithm == Algorithm::First && has_servers => {
             "the service uses one server at a time, and another one is in use"
         }
+        (Usability::Up, _) if member.only_follows() && has_servers => {
+            "the leader serves reads before followers that do not pass `role.replica`"
+        }
+        (Usability::Up, _) if member.is_last_resort && has_servers => "it is only a last resort",
         (Usability::Up, _) if candidate.backup && has_servers => "it is a backup server",
         (Usability::Up, _) => "no usable network route to it",
     }

@@ -7,13 +7,16 @@ use lb_api::{
     CheckCause, CheckStatus, DrainingStatus, FateStatus, MovingStatus, PoolStatus, Role,
     ServerState, ServerStatus, ServiceState, ServiceStatus, Status, TargetStatus,
 };
-use lb_config::{Host, HostServers, PoolName, Service};
+use lb_common::tables::target::TargetId;
+use lb_config::{Host, HostServers, PoolName, Route, Service};
 
 use crate::agent::Agent;
 use crate::agent::explain::Explainer;
 use crate::event::{CheckReport, Outcome};
 use crate::pool::Pool;
 use crate::pool::member::Member;
+use crate::pool::route::Usability;
+use crate::server::health::Phase;
 use crate::server::slow_start::SlowStart;
 use crate::verdict::Reason;
 
@@ -35,11 +38,11 @@ pub struct Summary {
 impl Agent {
     /// Counts services and servers. This is much cheaper than [`Self::status`].
     pub fn summary(&self, now: Instant) -> Summary {
-        let services = self.config.services.values();
+        let services = self.config.configured_services();
         let states = services.map(|service| self.services.state(service));
         let serving = states.filter(|&state| state == ServiceState::Serving);
         let mut summary = Summary {
-            services: self.config.services.len(),
+            services: self.config.configured_services().count(),
             serving: serving.count(),
             ..Summary::default()
         };
@@ -152,9 +155,24 @@ impl Agent {
                 server: server.clone(),
                 connections: self.draining.connections(id),
                 sessions: self.unasked_sessions(id),
+                is_harmless: self.is_fit_for_readers(id),
             })
         });
         moving.collect()
+    }
+
+    /// Returns true if the server of a target has no known fault, and its clients need no leader.
+    fn is_fit_for_readers(&self, id: TargetId) -> bool {
+        let Some((service, _, member, candidate)) = self.server_of_target(id) else {
+            return false;
+        };
+        let may_have_old_data = candidate.is_outdated
+            || candidate.is_last_choice
+            || member.is_last_resort && !member.only_follows();
+        !matches!(service.route, Route::Leader | Route::LeaderFirst)
+            && candidate.usability == Usability::Up
+            && candidate.role != Role::Unknown
+            && !may_have_old_data
     }
 
     fn service_status(&self, service: &Service, now: Instant) -> ServiceStatus {
@@ -362,6 +380,8 @@ fn server_status(member: &Member, now: Instant) -> ServerStatus {
             || member.shares_login_failure,
         is_removed: false,
         is_disconnected: false,
+        is_rising: member.state() == ServerState::Down
+            && matches!(member.phase, Phase::Down { passes: 1.. }),
     }
 }
 

@@ -323,6 +323,12 @@ impl Member {
         self.impaired_since.is_some() && self.last_demoted >= self.impaired_since
     }
 
+    /// Returns true if its last answer only says that it does not lead.
+    pub(crate) fn only_follows(&self) -> bool {
+        let last_check = self.last_check.as_ref();
+        last_check.is_some_and(|(report, _)| report.only_denies_leading())
+    }
+
     /// Counts a failed check, and stores what it shows.
     pub(crate) fn count_failed_check(&mut self, now: Instant, report: &CheckReport) {
         self.failed_checks += 1;

@@ -57,8 +57,8 @@ pub(super) fn draw(view: &mut View, frame: &mut Frame<'_>) {
     let service_rows = view
         .snapshot
         .status
-        .services
-        .len()
+        .configured_services()
+        .count()
         .min(usize::from(area.height) / 5);
     let event_rows = if area.height >= 16 {
         area.height / 4
@@ -269,7 +269,7 @@ fn load_cells(load: Load) -> [Cell<'static>; 4] {
 }
 
 fn draw_services(view: &View, frame: &mut Frame<'_>, area: Rect) {
-    let all = &view.snapshot.status.services;
+    let all = view.snapshot.status.merged_services();
     let rows_max = usize::from(area.height).saturating_sub(2);
     let mut services: Vec<_> = all.iter().collect();
     if services.len() > rows_max {
@@ -332,10 +332,12 @@ fn draw_servers(view: &mut View, frame: &mut Frame<'_>, area: Rect) {
     };
     let longest = rows.iter().map(|row| name(row).len()).max().unwrap_or(0);
     let width = longest.clamp(7, usize::from(area.width / 4).max(7)) as u16;
+    let role_widths = rows.iter().map(|(pool, server)| role(pool, server).len());
+    let role_width = role_widths.fold("replica".len(), usize::max) as u16;
     let mut widths = vec![
         Constraint::Length(width),
         Constraint::Length(5),
-        Constraint::Length(7),
+        Constraint::Length(role_width),
     ];
     widths.extend(LOAD_COLUMNS.map(|(_, width)| Constraint::Length(width)));
     widths.extend([Constraint::Length(6), Constraint::Fill(1)]);
@@ -346,7 +348,11 @@ fn draw_servers(view: &mut View, frame: &mut Frame<'_>, area: Rect) {
         let role = role(pool, server);
         let cells = [
             Cell::new(name(row)),
-            state(server.state.word()),
+            Cell::new(server.state.word()).style(
+                Severity::for_server(pool, server)
+                    .map(style)
+                    .unwrap_or_default(),
+            ),
             Cell::new(role).style(match role {
                 "leader" => Style::new().add_modifier(Modifier::BOLD),
                 _ => Style::new(),

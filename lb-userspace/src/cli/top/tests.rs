@@ -247,3 +247,19 @@ fn a_confirmation_ends_if_its_server_is_removed() {
     view.update(Update::Snapshot(Box::new(later)));
     assert!(view.handle_key(KeyCode::Char('y').into()).is_none());
 }
+
+#[test]
+fn a_wildcard_is_one_service() {
+    let Snapshot {
+        mut status,
+        mut stats,
+        ..
+    } = snapshot(0);
+    status.services.push(status.services[0].clone());
+    status.services[1].name = "kv-write@127.0.0.1".into();
+    stats.targets.push(stats.targets[0].clone());
+    stats.targets[1].service = "kv-write@127.0.0.1".into();
+    let screen = lines(status, stats).join("\n");
+    let row = "kv-write serving        6      0      0      0 0.0.0.0:8080";
+    assert!(screen.contains(row) && !screen.contains('@'), "{screen}");
+}

@@ -166,7 +166,7 @@ impl View {
                 continue;
             };
             let server = servers.entry((pool.clone(), target.server.clone()));
-            let service = services.entry(target.service.clone());
+            let service = services.entry(target.service.without_address());
             for totals in [server.or_default(), service.or_default()] {
                 totals.open += target.open;
                 totals.connections += target.connections;
@@ -356,13 +356,12 @@ fn compute_rates<K: Eq + std::hash::Hash>(
     current.into_iter().map(load).collect()
 }
 
-/// Returns the role for display. `leader?` is a server that claims to be the leader, but gets no
-/// writes.
+/// Returns the role for display, or a dash.
 pub(super) fn role(pool: &PoolStatus, server: &ServerStatus) -> &'static str {
-    match server.role {
-        _ if pool.leader.as_ref() == Some(&server.name) => "leader",
-        Role::Leader => "leader?",
-        Role::Replica => "replica",
-        Role::Unknown => "-",
+    let label = pool.role_label(server);
+    if label == Role::Unknown.word() {
+        "-"
+    } else {
+        label
     }
 }

@@ -378,6 +378,8 @@ async fn the_check_path_has_to_pass_too() {
         let kind = CheckKind::http_get(Some("/health".into()));
         let report = check(&pool(address, kind, Some(roles()))).await;
         assert_eq!(report.outcome, outcome);
-        assert_eq!(report.role, role_report(Role::Leader, None, None, None));
+        let role = report.role.unwrap();
+        assert_eq!(role.role, Role::Leader);
+        assert_eq!(role.fails_check_path, !outcome.passed());
     }
 }

@@ -103,6 +103,23 @@ fn without_a_setting_readers_get_no_deadline_until_a_command_sets_one() {
 }
 
 #[test]
+fn readers_that_stay_are_harmless_on_a_new_leader_but_not_on_a_lagging_replica() {
+    let (leader, replica) = ((Leader(Some(6)), 0), (Replica(Some(6)), 0));
+    for (cluster, is_harmless) in [
+        ([replica, replica, leader], true),
+        ([LEADER, CURRENT, LAGGING], false),
+    ] {
+        let mut test = start(Route::Replicas, |read| {
+            read.on_change = ConnectionAction::MoveIdle
+        });
+        test.run(cluster, 2 * GRACE);
+        let moving = test.agent.status(test.now).moving;
+        let target = moving.iter().find(|it| it.server.as_str() == "n3");
+        assert_eq!(target.unwrap().is_harmless, is_harmless);
+    }
+}
+
+#[test]
 fn a_move_without_a_deadline_ends_with_its_last_connection() {
     let mut test = start(Route::Replicas, |read| {
         read.on_change = ConnectionAction::MoveIdle

@@ -100,7 +100,7 @@ pub(super) struct ServiceTrends {
 
 impl ServiceTrends {
     /// Adds the load at a point in Unix time, and removes old points.
-    pub(super) fn add(&mut self, at: u64, services: &BTreeMap<&ServiceName, Load>) {
+    pub(super) fn add(&mut self, at: u64, services: &BTreeMap<ServiceName, Load>) {
         while self
             .at
             .front()
@@ -114,7 +114,7 @@ impl ServiceTrends {
             .is_none_or(|&last| differs_by_more_than(last, at, STEP))
         {
             self.at.push_back(at);
-            for (&name, load) in services {
+            for (name, load) in services {
                 let opened = u32::try_from(load.opened).unwrap_or(u32::MAX);
                 match self.opened.get_mut(name) {
                     Some(trend) => trend.push_back(opened),
@@ -186,7 +186,11 @@ mod tests {
                 opened,
                 ..Load::default()
             });
-            let services = [&busy, &late, &idle].into_iter().zip(loads).collect();
+            let services = [&busy, &late, &idle]
+                .into_iter()
+                .cloned()
+                .zip(loads)
+                .collect();
             trends.add(1_000_000 + second * 1000, &services);
             trends.clone()
         };

@@ -122,7 +122,7 @@ impl Div<u64> for Load {
 #[derive(Debug, Default)]
 struct Loads<'a> {
     total: Load,
-    services: BTreeMap<&'a ServiceName, Load>,
+    services: BTreeMap<ServiceName, Load>,
     servers: BTreeMap<(&'a PoolName, &'a ServerName), Load>,
 }
 
@@ -177,7 +177,7 @@ impl PageStateBuilder {
         for ((pool, server), load) in &loads.servers {
             page_state.add(format!("load/{pool}/{server}"), load);
         }
-        for service in &status.services {
+        for service in status.merged_services() {
             let state = match service.state {
                 ServiceState::NoTarget if service.queue.is_some() => "waiting",
                 state => state.label(stats.table.refuses),
@@ -282,7 +282,10 @@ impl PageStateBuilder {
                 ),
                 ..Load::default()
             };
-            *loads.services.entry(&entry.service).or_default() += load;
+            *loads
+                .services
+                .entry(entry.service.without_address())
+                .or_default() += load;
             loads.total += load;
         }
         let empty = Vec::new();
@@ -305,7 +308,10 @@ impl PageStateBuilder {
                 incoming: rate(entry.bytes_in, previous(|entry| entry.bytes_in)),
                 outgoing: rate(entry.bytes_out, previous(|entry| entry.bytes_out)),
             };
-            *loads.services.entry(&entry.service).or_default() += load;
+            *loads
+                .services
+                .entry(entry.service.without_address())
+                .or_default() += load;
             loads.total += load;
             if let Some(pool) = pools.get(&entry.service) {
                 *loads.servers.entry((pool, &entry.server)).or_default() += Load {
@@ -336,7 +342,7 @@ fn agent_fact(status: &Status, may_change: bool) -> Value {
     json!({
         "version": status.version, "place": status.attachment(),
         "pid": status.pid, "host": HOST.trim(), "changes": may_change,
-        "services": status.services.len(), "servers": servers().count(),
+        "services": status.configured_services().count(), "servers": servers().count(),
         "up": servers().filter(|server| server.state == ServerState::Up).count(),
     })
 }
@@ -344,7 +350,7 @@ fn agent_fact(status: &Status, may_change: bool) -> Value {
 /// Returns the services that send new connections to each server.
 fn services_by_server(status: &Status) -> HashMap<(&PoolName, &ServerName), Vec<&ServiceName>> {
     let mut serves: HashMap<_, Vec<_>> = HashMap::new();
-    for service in &status.services {
+    for service in status.configured_services() {
         for target in &service.targets {
             let server = (&service.pool, &target.server);
             serves.entry(server).or_default().push(&service.name);
@@ -372,8 +378,10 @@ fn server_fact(
     let first = server.first_failure.as_ref();
     let first =
         first.map(|first| json!({ "found": describe_check(first), "at": at(first.ago_ms) }));
-    let has_no_problem =
-        server.state == ServerState::Up && server.unreachable.is_none() && !server.lagging;
+    let follows = pool.is_unused_follower(server);
+    let has_no_problem = (server.state == ServerState::Up || follows)
+        && server.unreachable.is_none()
+        && !server.lagging;
     // Omit the sentences about checks from `why`. They contain ages, which change all the time, and
     // the checks have their own fields.
     let why = server
@@ -385,7 +393,7 @@ fn server_fact(
         "weight": server.weight, "state": server.state, "since": at(server.since_ms),
         "role": server.role, "leads": pool.leader.as_ref() == Some(&server.name),
         "check": check, "first": first, "unreachable": server.unreachable, "wrong": !has_no_problem,
-        "serves": serves, "why": why.collect::<Vec<_>>(),
+        "follows": follows, "serves": serves, "why": why.collect::<Vec<_>>(),
     })
 }
 
@@ -453,6 +461,29 @@ mod tests {
         );
         status.interface.clear();
         assert_eq!(agent_fact(&status, false)["place"], "cgroup /apps");
+    }
+
+    #[test]
+    fn a_wildcard_is_one_service_with_the_load_of_all_its_listeners() {
+        let mut snapshot = snapshot("UP", 0, 0);
+        let services = &mut Arc::make_mut(&mut snapshot.status).services;
+        services.push(services[0].clone());
+        services[1].name = "s@127.0.0.1".into();
+        let targets = &mut Arc::make_mut(&mut snapshot.stats).targets;
+        targets.push(targets[0].clone());
+        targets[1].service = "s@127.0.0.1".into();
+        let state = PageStateBuilder::default().build(
+            Instant::now(),
+            &snapshot,
+            &History::default(),
+            false,
+        );
+        let text = state.changes_since(None);
+        assert!(!text.contains('@'), "{text}");
+        let facts = facts(&text);
+        assert_eq!(facts["service/s"]["listen"], "0.0.0.0:80");
+        assert_eq!(facts["rates/s"]["open"], 4);
+        assert_eq!(facts["agent"]["services"], 1);
     }
 
     #[test]

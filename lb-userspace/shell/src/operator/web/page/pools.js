@@ -256,13 +256,15 @@ class Server {
     write(slots.name, fact.name);
     write(slots.address, fact.address);
     write(slots.state, fact.state);
-    slots.state.dataset.state = fact.state;
+    // A follower that gets no clients is DOWN, but that is no reason for alarm.
+    slots.state.dataset.state = fact.follows ? "unused" : fact.state;
+    const role = fact.follows ? "follower" : fact.role;
     write(slots.since, `since ${time(fact.since * 1000)}`);
-    write(slots.role, fact.leads ? "leader" : (ROLES[fact.role] ?? fact.role));
+    write(slots.role, fact.leads ? "leader" : (ROLES[role] ?? role));
     this.element.classList.toggle("leads", fact.leads);
     const check = describeCheck(fact);
     write(slots.check, fact.unreachable ? `unreachable: ${fact.unreachable}` : check);
-    this.text = [fact.name, fact.address, fact.state, fact.role, check, ...fact.serves].join(" ").toLowerCase();
+    this.text = [fact.name, fact.address, fact.state, role, check, ...fact.serves].join(" ").toLowerCase();
     if (this.details) this.updateDetails();
     if (before && (before.state !== fact.state || before.leads !== fact.leads)) this.highlight();
   }
