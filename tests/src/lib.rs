@@ -18,6 +18,6 @@ pub mod traffic;
 
 pub use lb_lab::wait;
 pub use lb_lab::{
-    balancer, binaries, browser, cluster, deployment, expected_failure, fake, http, lab, privilege,
-    privileged,
+    balancer, binaries, browser, cluster, deployment, expected_failure, fake, http,
+    kernel_features, lab, privilege, privileged,
 };

@@ -36,7 +36,7 @@ test_each_data_path!(
     affinity_keeps_clients_on_their_server_until_it_expires,
     least_connections_prefers_servers_with_fewer_connections,
     least_latency_uses_every_server,
-    least_latency_prefers_faster_servers
+    least_latency_prefers_faster_servers: Tbf
 );
 
 fn round_robin_follows_the_weights_exactly(path: DataPath) {

@@ -140,7 +140,7 @@ fn the_gateway_drops_foreign_sources_and_knows_no_floating_address() {
 
 #[test]
 fn lb_on_the_application_host_follows_the_leader() {
-    privileged!();
+    privileged!(LocalClients);
     let cgroup = Cgroup::enter().unwrap();
     let cloud = Cloud::new();
     let mut database = Database::start(&cloud);

@@ -174,7 +174,7 @@ fn a_service_moves_to_the_proxy_when_it_needs_a_server_behind_a_new_interface() 
 
 #[test]
 fn a_syn_that_the_host_delays_needs_no_retransmission() {
-    privileged!();
+    privileged!(Ifb);
     let site = Site::builder().hook(Hook::Tc).start();
     firewall::drop_retransmitted_syns(site.client()).unwrap();
     let host = site.lab.balancer();
@@ -255,7 +255,7 @@ fn connect_by(site: &Site, is_proxied: bool) -> Echo {
 
 #[test]
 fn no_connection_bypasses_an_ipsec_policy_without_a_warning() {
-    privileged!();
+    privileged!(Xfrm);
     let mut site = Site::builder()
         .hook(Hook::Tc)
         .start_with(|it| it.interfaces.clear());

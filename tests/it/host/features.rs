@@ -4,6 +4,7 @@
 use std::fs;
 use std::process::Command;
 
+use lb_tests::kernel_features::Feature;
 use lb_tests::{binaries, privileged};
 
 use super::filters::without_bpf_command;
@@ -49,7 +50,9 @@ fn on_each_kernel_the_features_of_its_version_are_found() {
         (false, false) => "local clients: does not work: no cgroup2 file system is mounted",
         (false, true) => "local clients: works",
     };
-    assert!(text.contains(expected), "{text}");
+    let cannot_reset =
+        text.contains("no CONFIG_INET_DIAG_DESTROY") && Feature::LocalClients.probe().is_err();
+    assert!(text.contains(expected) || cannot_reset, "{text}");
 }
 
 #[test]

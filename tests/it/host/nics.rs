@@ -84,7 +84,7 @@ fn a_detached_program_is_attached_again() {
 
 #[test]
 fn frames_for_another_machine_are_ignored() {
-    privileged!();
+    privileged!(Macvlan);
     for hook in [Hook::Generic, Hook::Tc] {
         let site = Site::builder().hook(hook).start();
         drop(site.connect().unwrap());

@@ -66,6 +66,22 @@ fn a_url_without_privileges_uses_the_proxy_and_says_so() {
         "using hook = \"none\", because this process has no privileges",
     );
     assert!(lb(&lab, &["status"]).output().unwrap().status.success());
+    expect_log(
+        &agent,
+        "service write listens on 0.0.0.0:5000: route leader",
+    );
+
+    // With a private /run, root finds no agent of this machine.
+    let script = r#"mount -t tmpfs none /run
+        mkdir -p /run/user/$SUDO_UID
+        mount --no-canonicalize --bind . /run/user/$SUDO_UID
+        ./program stats"#;
+    let mut sudo = Command::new("unshare");
+    sudo.args(["--mount", "sh", "-ec", script]);
+    sudo.current_dir(lab.run_directory().join("user"));
+    let output = sudo.env("SUDO_UID", NOBODY.to_string()).output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("run this command without sudo"), "{error}");
 
     // A file may be for another user, so it only gets a hint.
     let init = lab
@@ -110,7 +126,7 @@ fn a_server_on_localhost_is_served_to_this_host_only() {
 
 #[test]
 fn a_url_with_a_server_behind_a_tunnel_uses_the_proxy() {
-    privileged!();
+    privileged!(Tun);
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     ip(lab.balancer(), "tuntap add tun0 mode tun");
     ip(lab.balancer(), "address add 10.90.0.1/24 dev tun0");

@@ -12,7 +12,7 @@ use crate::fixture::WAIT_TIMEOUT;
 
 #[test]
 fn an_agent_that_only_steers_its_own_container_is_not_ready() {
-    privileged!();
+    privileged!(LocalClients);
     let _cgroup = Cgroup::enter().unwrap();
     let lab = Lab::new(&Spec::for_test(1).agent_as_root("unshare needs CAP_SYS_ADMIN")).unwrap();
     let server = address::node(1);

@@ -133,7 +133,7 @@ fn an_unreachable_server_is_not_used_and_the_reason_is_reported() {
 
 #[test]
 fn replies_go_to_the_virtual_mac_address_of_the_gateway() {
-    privileged!();
+    privileged!(Macvlan);
     let site = Site::builder()
         .spec(Spec::for_test(3).remote_host(1400))
         .hook(Hook::Tc)

@@ -137,7 +137,7 @@ fn the_error_for_an_interface_without_native_xdp_suggests_another_hook() {
 
 #[test]
 fn a_tunnel_interface_is_rejected() {
-    privileged!();
+    privileged!(Tun);
     let mut start = Start::new();
     ip(start.lab.balancer(), "tuntap add tun0 mode tun");
     start.interface = "tun0";

@@ -60,6 +60,8 @@ fn a_wildcard_serves_each_address_also_one_that_comes_later() {
             format!("address add {prefix} {nodad}").trim(),
         );
         expect_leader(site.client(), later);
+        let reloaded = site.lb_output(&["reload"]);
+        assert!(reloaded.contains(" 2 services"), "{reloaded}");
         site.lb_output(&["pause", WRITE_SERVICE]);
         let status: serde_json::Value = site.balancer.query("status").unwrap();
         for service in status["services"].as_array().unwrap() {
@@ -107,7 +109,7 @@ fn connections_to_a_wildcard_survive_a_reload_and_a_restart() {
 
 #[test]
 fn programs_on_this_host_reach_a_wildcard_at_each_address() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = servers(Family::V4);
     let cgroup = Cgroup::enter().unwrap();
     start(

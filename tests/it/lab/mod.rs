@@ -214,6 +214,46 @@ fn a_dropped_lab_leaves_nothing_behind() {
 }
 
 #[test]
+fn the_last_lab_leaves_the_directory_of_the_namespaces_to_other_programs() {
+    privileged!();
+    // In a private /run, no other lab keeps the directory in use.
+    let script = r#"mount -t tmpfs -o mode=755 none /run
+        "$0" --exact lab::a_dropped_lab_leaves_nothing_behind
+        test -d /run/netns"#;
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-ec", script]);
+    let output = command
+        .arg(std::env::current_exe().unwrap())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn a_test_without_its_kernel_feature_is_skipped_except_in_ci() {
+    privileged!();
+    // Without the feature, `ss --kill` does nothing, too.
+    let programs = tempfile::tempdir().unwrap();
+    for (name, program) in [("ss", "/bin/true"), ("sh", "/bin/sh")] {
+        std::os::unix::fs::symlink(program, programs.path().join(name)).unwrap();
+    }
+    let mut test = Command::new(std::env::current_exe().unwrap());
+    test.args([
+        "--nocapture",
+        "local_clients::an_operator_can_reset_a_single_connection",
+    ]);
+    let output = test
+        .env("PATH", programs.path())
+        .env_remove("CI")
+        .output()
+        .unwrap();
+    let line = "SKIPPED: this test requires a kernel with CONFIG_INET_DIAG_DESTROY";
+    let is_skipped = String::from_utf8_lossy(&output.stderr).contains(line);
+    assert!(output.status.success() && is_skipped, "{output:?}");
+    assert!(!test.env("CI", "true").output().unwrap().status.success());
+}
+
+#[test]
 fn a_process_without_environment_is_killed_with_its_lab() {
     privileged!();
     let lab = Lab::new(&Spec::for_test(1)).unwrap();

@@ -55,14 +55,14 @@ fn read_from_deposed_leader(spec: &Spec, top: String) -> io::Result<usize> {
 
 #[test]
 fn idle_clients_with_multipath_tcp_are_reset() {
-    privileged!();
+    privileged!(Mptcp);
     let error = read_from_deposed_leader(&Spec::for_test(2), String::new()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
 #[test]
 fn idle_clients_with_multipath_tcp_on_this_host_are_disconnected() {
-    privileged!();
+    privileged!(LocalClients, Mptcp);
     let cgroup = Cgroup::enter().unwrap();
     let spec = Spec::for_test(2).agent_as_root("resets of Multipath TCP need CAP_SYS_PTRACE");
     let result = read_from_deposed_leader(&spec, format!("cgroup = \"{}\"", cgroup.path()));

@@ -33,7 +33,7 @@ const LOAD_TIME: Duration = Duration::from_millis(300);
 /// leader must be reset, including those that were opened during the change.
 #[test]
 fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site_as_root(Family::V4, "");
     let client = site.lab.client().clone();
     let is_running = AtomicBool::new(true);
@@ -96,7 +96,7 @@ mod endurance {
 
     #[test]
     fn kills_and_reloads_of_the_agent_lose_no_connection_and_refuse_none() {
-        privileged!();
+        privileged!(LocalClients);
         let mut site = site(Family::V4, "");
         let mut sessions = site.sessions(WRITE.into());
         let steady = SteadyLoad::start(site.lab.client(), READ, 1);

@@ -110,7 +110,7 @@ fn expect_reset(sessions: Vec<Connection>) {
 
 #[test]
 fn processes_in_any_namespace_reach_the_leader_and_see_the_vip_as_peer() {
-    privileged!();
+    privileged!(LocalClients);
     for family in Family::BOTH {
         let site = site(family, "");
         for namespace in site.namespaces() {
@@ -130,7 +130,7 @@ fn processes_in_any_namespace_reach_the_leader_and_see_the_vip_as_peer() {
 
 #[test]
 fn source_hash_selects_the_server_by_the_address_of_the_host() {
-    privileged!();
+    privileged!(LocalClients);
     let cgroup = Cgroup::enter().unwrap();
     let lab = Lab::new(&Spec::for_test(3).balancers(4).without_peer_program()).unwrap();
     let _nodes = [1, 2, 3].map(|id| {
@@ -166,7 +166,7 @@ fn source_hash_selects_the_server_by_the_address_of_the_host() {
 
 #[test]
 fn an_ipv6_socket_can_connect_to_an_ipv4_service() {
-    privileged!();
+    privileged!(LocalClients);
     let site = site(Family::V4, "");
     let mapped = SocketAddr::new(WRITE.ip().to_ipv6_mapped().into(), WRITE.port());
     site.lab.client().enter(|| {
@@ -178,7 +178,7 @@ fn an_ipv6_socket_can_connect_to_an_ipv4_service() {
 
 #[test]
 fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
-    privileged!();
+    privileged!(LocalClients);
     for family in Family::BOTH {
         let mut site = site_as_root(family, "");
         let sessions = site.sessions(family.write());
@@ -204,7 +204,7 @@ fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
 
 #[test]
 fn the_service_resets_idle_clients_in_its_own_namespace() {
-    privileged!();
+    privileged!(LocalClients);
     let site = site(Family::V4, "");
     site.balancer
         .expect_log("such as containers, stay connected");
@@ -218,7 +218,7 @@ fn the_service_resets_idle_clients_in_its_own_namespace() {
 
 #[test]
 fn an_operator_can_reset_a_single_connection() {
-    privileged!();
+    privileged!(LocalClients);
     let site = site_as_root(Family::V4, "");
     let mut sessions = site.sessions(WRITE.into());
     let reset_session = sessions.pop().unwrap();
@@ -233,7 +233,7 @@ fn an_operator_can_reset_a_single_connection() {
 
 #[test]
 fn refused_connections_look_like_a_closed_port() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site_as_root(Family::V4, "max_connections = 2");
     let client = site.lab.client().clone();
     let sessions = site.sessions(WRITE.into());
@@ -266,7 +266,7 @@ fn refused_connections_look_like_a_closed_port() {
 
 #[test]
 fn a_refused_socket_can_connect_to_another_address() {
-    privileged!();
+    privileged!(LocalClients);
     for family in Family::BOTH {
         // The leader does not listen on this port.
         let site = site(family, "server_port = 9");
@@ -286,7 +286,7 @@ fn a_refused_socket_can_connect_to_another_address() {
 
 #[test]
 fn connections_with_multipath_tcp_are_counted_until_they_end() {
-    privileged!();
+    privileged!(LocalClients, Mptcp);
     for family in Family::BOTH {
         let site = site(family, "");
         let socket = site.connect_with_multipath(family);
@@ -309,7 +309,7 @@ fn open_socket(family: Family, protocol: Option<Protocol>) -> OwnedFd {
 
 #[test]
 fn local_connections_are_in_the_connection_log() {
-    privileged!();
+    privileged!(LocalClients);
     let site = site(Family::V4, "");
     let path = site.lab.run_directory().join("connections.log");
     let file = site.balancer.configuration();
@@ -331,7 +331,7 @@ fn local_connections_are_in_the_connection_log() {
 
 #[test]
 fn the_next_agent_resets_connections_to_a_leader_that_was_deposed_without_an_agent() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site_as_root(Family::V4, "");
     let sessions = site.sessions(WRITE.into());
     site.balancer.kill().unwrap();
@@ -355,7 +355,7 @@ fn the_next_agent_resets_connections_to_a_leader_that_was_deposed_without_an_age
 
 #[test]
 fn sockets_that_are_closed_after_a_restart_are_removed_from_the_tables() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site_as_root(Family::V4, "");
     for has_cells in [true, false] {
         let sessions = site.sessions(WRITE.into());
@@ -378,7 +378,7 @@ fn sockets_that_are_closed_after_a_restart_are_removed_from_the_tables() {
 
 #[test]
 fn a_program_that_an_older_release_did_not_have_is_attached() {
-    privileged!();
+    privileged!(LocalClients, Mptcp);
     let mut site = site(Family::V4, "");
     let sessions = site.sessions(WRITE.into());
     site.balancer.kill().unwrap();
@@ -395,7 +395,7 @@ fn a_program_that_an_older_release_did_not_have_is_attached() {
 
 #[test]
 fn sockets_without_a_free_cell_work_like_other_sockets() {
-    privileged!();
+    privileged!(LocalClients);
     let site = site_as_root(Family::V4, "");
     tables::fill_all_cells(&site.balancer.pins().unwrap());
     drop(site.sessions(WRITE.into()));
@@ -414,7 +414,7 @@ fn sockets_without_a_free_cell_work_like_other_sockets() {
 
 #[test]
 fn sigterm_removes_the_cgroup_programs() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site(Family::V4, "");
     let mut sessions = site.sessions(READ.into());
     assert!(site.balancer.pins().is_ok());
@@ -439,7 +439,7 @@ fn sigterm_removes_the_cgroup_programs() {
 /// balancer's host is redirected by the cgroup program, although this host has the VIP on its NIC.
 #[test]
 fn a_balancer_on_a_nic_can_also_serve_its_own_host() {
-    privileged!();
+    privileged!(LocalClients);
     let cgroup = Cgroup::new().unwrap();
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let address = lab.node_address(Family::V4, 1);

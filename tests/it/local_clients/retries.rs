@@ -8,7 +8,7 @@ const THROUGH_PROXY: &str = "local_clients = \"proxy\"";
 
 #[test]
 fn a_client_of_a_leader_without_power_reaches_the_next_leader() {
-    privileged!();
+    privileged!(LocalClients);
     for family in Family::BOTH {
         let mut site = site(family, &format!("{THROUGH_PROXY}\n{QUEUE}"));
         site.wait_for_queue();
@@ -25,7 +25,7 @@ fn a_client_of_a_leader_without_power_reaches_the_next_leader() {
 
 #[test]
 fn only_this_service_uses_the_proxy_and_only_while_an_agent_runs() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site(Family::V4, THROUGH_PROXY);
     let mut readers = site.sessions(READ.into());
     let mut writers = site.sessions(WRITE.into());

@@ -45,7 +45,7 @@ impl Site {
 
 #[test]
 fn clients_in_any_namespace_wait_for_the_next_leader_and_are_reset_when_it_is_deposed() {
-    privileged!();
+    privileged!(LocalClients);
     let mapped = SocketAddr::new(WRITE.ip().to_ipv6_mapped().into(), WRITE.port());
     for (family, targets) in [
         (Family::V4, vec![WRITE.into(), mapped]),
@@ -84,7 +84,7 @@ fn clients_in_any_namespace_wait_for_the_next_leader_and_are_reset_when_it_is_de
 
 #[test]
 fn clients_that_need_not_wait_stay_direct_and_survive_the_agent() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site(Family::V4, QUEUE);
     site.wait_for_queue();
     let mut sessions = site.sessions(READ.into());
@@ -110,7 +110,7 @@ fn clients_that_need_not_wait_stay_direct_and_survive_the_agent() {
 
 #[test]
 fn clients_wait_until_a_pause_ends() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site(Family::V4, "");
     site.lb_output(&["pause", WRITE_SERVICE, "--timeout", "1m"]);
     let clients = site
@@ -126,7 +126,7 @@ fn clients_wait_until_a_pause_ends() {
 
 #[test]
 fn a_client_is_reset_after_the_timeout_of_the_queue() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site_without_leader(Family::V4, "queue_timeout = \"500ms\"");
     let begun = Instant::now();
     let answer = site.lab.balancer().enter(|| request_node_id(WRITE));
@@ -141,7 +141,7 @@ fn a_client_is_reset_after_the_timeout_of_the_queue() {
 /// The limit is one connection, so the clients get their answers in the order of their admission.
 #[test]
 fn local_and_remote_clients_wait_in_one_order_for_one_limit() {
-    privileged!();
+    privileged!(LocalClients);
     const CLIENTS: usize = 6;
     let cgroup = ThreadCgroup::new().unwrap();
     let mut site = Site::start(|configuration| {
@@ -175,7 +175,7 @@ fn local_and_remote_clients_wait_in_one_order_for_one_limit() {
 
 #[test]
 fn a_connection_that_has_waited_counts_against_the_limit_of_the_kernel() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site_without_leader(Family::V4, &format!("max_connections = 1\n{QUEUE}"));
     let mut proxied = send_request(site.lab.balancer(), WRITE);
     site.wait_for_waiting(1);
@@ -197,7 +197,7 @@ fn a_connection_that_has_waited_counts_against_the_limit_of_the_kernel() {
 
 #[test]
 fn without_an_agent_clients_are_refused() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site_without_leader(Family::V4, QUEUE);
     site.balancer.kill().unwrap();
     for namespace in site.namespaces() {
@@ -214,7 +214,7 @@ fn without_an_agent_clients_are_refused() {
 
 #[test]
 fn a_restart_with_a_descriptor_store_keeps_clients_that_wait_or_have_waited() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = Site::builder()
         .local_clients_only()
         .with_descriptor_store()
@@ -243,7 +243,7 @@ fn a_restart_with_a_descriptor_store_keeps_clients_that_wait_or_have_waited() {
 /// Such a client would bypass the access rules of the service, and the host's firewall for its port.
 #[test]
 fn a_client_that_connects_directly_to_the_port_for_waiting_clients_reaches_no_server() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = site_without_leader(Family::V4, QUEUE);
     let mut waiting = send_request(site.lab.balancer(), WRITE);
     site.wait_for_waiting(1);

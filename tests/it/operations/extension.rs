@@ -137,7 +137,7 @@ fn a_reload_adds_features_and_room_and_no_client_notices() {
 
 #[test]
 fn local_clients_get_new_features_too() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = Site::builder().local_clients_only().start();
     let mut idle = site.connect().unwrap();
     let reloaded = site.reload_with(|configuration| {

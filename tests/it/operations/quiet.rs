@@ -213,7 +213,7 @@ fn the_deadline_and_a_new_leader_still_reset_connections(path: DataPath) {
 
 #[test]
 fn the_socket_of_a_local_client_is_closed_after_its_answer() {
-    privileged!();
+    privileged!(LocalClients);
     /// Longer than a jiffy, so that the kernel knows the order of request and answer.
     const WORK: Duration = Duration::from_millis(30);
     let service = Service::start(Site::builder().local_clients_only(), "50ms");

@@ -49,7 +49,7 @@ fn write_container_script(lab: &Lab) -> PathBuf {
 
 #[test]
 fn pods_reach_the_leader_through_the_daemonset() {
-    privileged!();
+    privileged!(LocalClients);
     // The manifest balances the root cgroup. Use a separate cgroup, so that `lb` does not affect
     // other processes on this host.
     let cgroup = Cgroup::enter().unwrap();

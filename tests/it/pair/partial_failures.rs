@@ -127,7 +127,7 @@ mod endurance {
 
     #[test]
     fn clients_beside_a_dead_agent_follow_the_leader() {
-        privileged!();
+        privileged!(LocalClients);
         let cgroup = ThreadCgroup::new().unwrap();
         let mut hosts = start();
         hosts.balancers[2].terminate().unwrap();

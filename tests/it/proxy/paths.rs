@@ -49,7 +49,7 @@ route = "any"
 
 #[test]
 fn clients_and_servers_can_be_behind_tunnels_without_ethernet_frames() {
-    privileged!();
+    privileged!(Tun);
     let lab = Lab::new(&Spec::for_test(1)).unwrap();
     let ip = |network, host| IpAddr::from([10, 88, network, host]);
     let to_client = [(lab.balancer(), ip(1, 1)), (lab.client(), ip(1, 2))];

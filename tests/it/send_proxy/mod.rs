@@ -290,7 +290,7 @@ fn the_proxy_sends_the_header_and_takes_the_client_from_that_of_a_listed_balance
 
 #[test]
 fn a_local_client_gets_its_header_from_the_proxy() {
-    privileged!();
+    privileged!(LocalClients);
     let cgroup = Cgroup::enter().unwrap();
     for (family, version) in [(Family::V4, "v2"), (Family::V6, "v1")] {
         let (_server, mut setup) = start(Hook::Tc, family, version, 1);

@@ -22,6 +22,7 @@ pub mod deployment;
 pub mod expected_failure;
 pub mod fake;
 pub mod http;
+pub mod kernel_features;
 pub mod lab;
 pub mod privilege;
 pub mod traffic;

@@ -1,4 +1,4 @@
-//! Skips or fails tests if their requirements (capabilities, installed programs) are missing.
+//! Skips or fails tests if their requirements (capabilities, kernel features, installed programs) are missing.
 
 use std::fs;
 use std::process::Command;
@@ -8,6 +8,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::binaries::CONDA_PROGRAMS;
 use crate::capabilities::{Capabilities, FOR_LAB};
+use crate::kernel_features::Feature;
 
 /// The lock that makes the privileged tests of one process run one at a time.
 static TURN: Mutex<()> = Mutex::new(());
@@ -26,13 +27,13 @@ pub fn is_privileged() -> bool {
 ///
 /// # Panics
 /// The test cannot run and `CI` is set: in CI, no test may be skipped.
-pub fn wait_for_turn() -> Option<Turn> {
-    if let Some(capability) = Capabilities::effective().lacks(FOR_LAB) {
+pub fn wait_for_turn(features: &[Feature]) -> Option<Turn> {
+    if let Some(missing) = find_missing(features) {
         assert!(
             std::env::var_os("CI").is_none(),
-            "this test requires root with {capability}, and must not be skipped in CI"
+            "this test requires {missing}, and must not be skipped in CI"
         );
-        eprintln!("SKIPPED: this test requires root with {capability}");
+        eprintln!("SKIPPED: this test requires {missing}");
         return None;
     }
     // A login shell may open 1,024 files, and some tests have more clients.
@@ -41,6 +42,17 @@ pub fn wait_for_turn() -> Option<Turn> {
     let _ = setrlimit(Resource::Nofile, files);
     // Ignore the poisoned lock: the test that panicked has already failed.
     Some(Turn(TURN.lock().unwrap_or_else(PoisonError::into_inner)))
+}
+
+/// Returns what a test with these `features` needs, but does not find here.
+fn find_missing(features: &[Feature]) -> Option<String> {
+    if let Some(capability) = Capabilities::effective().lacks(FOR_LAB) {
+        return Some(format!("root with {capability}"));
+    }
+    features.iter().find_map(|feature| {
+        let error = feature.probe().err()?;
+        Some(format!("a kernel with {} ({error})", feature.requirement()))
+    })
 }
 
 /// Returns true if all `requirements` are installed. Otherwise prints which are missing. A
@@ -87,11 +99,12 @@ fn is_installed(requirement: &str) -> bool {
 }
 
 /// Must be the first statement of a test that needs root. Waits until the test may run. Without
-/// root, skips the test, or fails it if `CI` is set.
+/// root, or without a [`Feature`] that the arguments name, skips the test, or fails it if `CI` is set.
 #[macro_export]
 macro_rules! privileged {
-    () => {
-        let Some(_turn) = $crate::privilege::wait_for_turn() else {
+    ($($feature:ident),*) => {
+        let features = [$($crate::kernel_features::Feature::$feature),*];
+        let Some(_turn) = $crate::privilege::wait_for_turn(&features) else {
             return;
         };
     };
