@@ -1,4 +1,5 @@
-# Runs the tests that .ci/run leaves out, and the simulator with new seeds.
+# Runs the tests that .ci/run leaves out, the README's commands with the newest Rust, and the
+# simulator with new seeds.
 # actionlint accepts this workflow, but it has not run on GitHub yet.
 name: Scheduled tests
 
@@ -46,6 +47,23 @@ jobs:
       - run: .github/run-in-debian --privileged cargo xtask test "$SUITE"
         env:
           SUITE: ${{ matrix.suite }}
+
+  # A new user gets this version from rustup. All other jobs use the oldest supported one.
+  newest-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: |
+          .github/run-in-debian --privileged sh -exc '
+            rustup toolchain install stable --profile minimal --no-self-update
+            rustup default stable
+            cargo xtask run --tour
+            cargo xtask test
+            cargo xtask test package upgrade'
 
   simulator:
     runs-on: ubuntu-24.04
