@@ -413,18 +413,14 @@ fn sockets_without_a_free_cell_work_like_other_sockets() {
 }
 
 #[test]
-fn sigterm_removes_the_cgroup_programs() {
+fn sigterm_removes_the_cgroup_programs_and_resets_their_connections() {
     privileged!(LocalClients);
-    let mut site = site(Family::V4, "");
-    let mut sessions = site.sessions(READ.into());
+    let mut site = site_as_root(Family::V4, "");
+    let sessions = site.sessions(READ.into());
     assert!(site.balancer.pins().is_ok());
     site.balancer.terminate().unwrap();
     assert!(site.balancer.pins().is_err());
-    // `lb` only redirects `connect()` and does not handle the packets, so open connections
-    // continue.
-    for session in &mut sessions {
-        assert_eq!(session.request("GET", "/whoami", None).unwrap().status, 200);
-    }
+    expect_reset(sessions);
     // No host has the VIP. With this route, a connection that is not redirected fails immediately.
     let route = format!("route add unreachable {}/32", WRITE.ip());
     ip(site.lab.client(), &route);

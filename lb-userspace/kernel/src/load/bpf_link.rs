@@ -101,7 +101,7 @@ impl Link {
     }
 
     /// Detaches the program, even if other processes or pins hold the link.
-    pub(super) fn detach(&self) -> io::Result<()> {
+    pub(crate) fn detach(&self) -> io::Result<()> {
         let mut attr = empty_attr();
         attr.link_detach.link_fd = self.0.as_raw_fd() as u32;
         bpf(bpf_cmd::BPF_LINK_DETACH, &mut attr).map(drop)

@@ -12,6 +12,7 @@ use tracing::{info, warn};
 
 use super::{OpenError, accept_local, attach};
 use crate::flows::reset_abandoned;
+use crate::sockets::reset_steered;
 
 /// Mounts a BPF file system at `path` if there is none.
 pub(super) fn mount_bpffs(path: &Path) -> Result<(), OpenError> {
@@ -54,6 +55,9 @@ pub(super) async fn remove_pins(pins: &Path) -> io::Result<()> {
     // Clients that were reset may have connected again.
     if has_connections {
         let _ = reset();
+    }
+    if let Err(error) = reset_steered(pins).await {
+        warn!(%error, "cannot reset all connections of local clients");
     }
     accept_local::restore(pins).await;
     for name in fs::read_dir(pins)?.flatten().map(|entry| entry.path()) {

@@ -6,11 +6,12 @@
 //! the clients that wait in the proxy.
 //!
 //! The programs use the tables of the data path, and their links are pinned next to its other
-//! links, so new connections are steered while no agent runs. If the programs are detached, open
-//! connections stay connected, because their packets do not pass lb.
+//! links, so new connections are steered while no agent runs. `detach` resets the open connections
+//! when the programs are removed.
 
 mod cells;
 mod cgroup;
+mod detach;
 mod diag;
 mod known_sockets;
 mod multipath;
@@ -29,6 +30,7 @@ use aya::programs::{CgroupAttachMode, Program, ProgramError};
 use aya::{Ebpf, EbpfError};
 pub use cgroup::Cgroup;
 pub(crate) use cgroup::log_host_not_steered;
+pub(crate) use detach::reset_steered;
 use lb_common::tables::socket::{SocketCookie, SteeredSocket};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::Config;
