@@ -50,9 +50,13 @@ impl Detours {
         self.counts.lock().contains_key(&detour)
     }
 
-    /// Counts a connection that the proxy has accepted.
-    pub fn count(&self, client: SocketAddr, listen: SocketAddr) {
+    /// Counts a connection that the proxy has accepted. If its service `proxies_local_clients`, they
+    /// make no detour, and do not count.
+    pub fn count(&self, client: SocketAddr, listen: SocketAddr, proxies_local_clients: bool) {
         let detour = self.of(client, listen).unwrap_or(Detour::NONE);
+        if detour == Detour::LOCAL && proxies_local_clients {
+            return;
+        }
         *self.counts.lock().entry(detour).or_default() += 1;
     }
 

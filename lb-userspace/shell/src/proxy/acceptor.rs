@@ -164,7 +164,11 @@ fn identify(
             if let Some(detours) = &shared.detours
                 && !shared.policy.is_proxied(listen)
             {
-                detours.count(client, destination);
+                detours.count(
+                    client,
+                    destination,
+                    settings.of(listen).proxies_local_clients,
+                );
                 // The inherited filter would cost time, and keep the maps of this agent.
                 ListenerFilter::detach(&socket);
             }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use lb_common::wire::proxy_header::Version;
-use lb_config::{Change, Config, Service};
+use lb_config::{Change, Config, LocalPath, Service};
 
 /// The services, by their address and port.
 #[derive(Debug, Default)]
@@ -24,6 +24,7 @@ pub(super) struct ServiceSettings {
     pub(super) send_proxy: Option<Version>,
     /// False for the protocols of databases, whose drivers only send a FIN when they give up.
     pub(super) may_half_close: bool,
+    pub(super) proxies_local_clients: bool,
 }
 
 impl Settings {
@@ -35,6 +36,7 @@ impl Settings {
                 queue_timeout: service.queue_timeout,
                 send_proxy: pool.and_then(|pool| pool.send_proxy).map(Into::into),
                 may_half_close: pool.is_none_or(|pool| pool.sessions.is_none()),
+                proxies_local_clients: service.local_clients == LocalPath::Proxy,
             };
             (service.listen, settings)
         });
@@ -72,6 +74,7 @@ impl Settings {
                 queue_timeout: Duration::ZERO,
                 send_proxy: None,
                 may_half_close: true,
+                proxies_local_clients: false,
             })
     }
 

@@ -485,7 +485,6 @@ impl fmt::Display for ConfigText {
             ),
             _ => (any, format!("# {any} stands for all addresses of this host.")),
         };
-        let shares_hosts = self.peers.as_ref().is_some_and(|peers| peers.shares_hosts);
         let route = match self.system.init.forwards_writes {
             true => Route::LeaderFirst,
             false => Route::Leader,
@@ -496,11 +495,11 @@ impl fmt::Display for ConfigText {
                  # path, remove this key, and set snat.address to a free address in their network.\n\
                  mode = \"proxy\"\n"
             }
-            Reach::Ethernet if shares_hosts => {
-                "# Clients on the balancers' hosts also get another server if theirs does not answer.\n\
+            Reach::Ethernet => {
+                "# Clients on this host also wait or get another server if theirs fails. That costs about 60 µs\n\
+                 # per request, as with HAProxy, and their connections end if the agent crashes.\n\
                  local_clients = \"proxy\"\n"
             }
-            Reach::Ethernet => "",
             Reach::Proxy | Reach::Loopback => "mode = \"proxy\"\n",
         };
         write!(
@@ -528,11 +527,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_balancers_on_the_hosts_of_servers_get_direct_delivery_and_the_proxy() {
-        for (shares_hosts, delivery, path) in [
-            (true, Delivery::Direct, LocalPath::Proxy),
-            (false, Delivery::Nat, LocalPath::Connect),
-        ] {
+    fn only_balancers_on_the_hosts_of_servers_get_direct_delivery() {
+        for (shares_hosts, delivery) in [(true, Delivery::Direct), (false, Delivery::Nat)] {
             let server = Endpoint::parse("[fd00::11]:5432", None).unwrap();
             let balancers = ["fd00::11", "fd00::12"].map(|own| own.parse().unwrap());
             let text = ConfigText {
@@ -564,7 +560,7 @@ mod tests {
             for (name, listen) in [("write", "[fd00::100]:5000"), ("read", "[fd00::100]:5001")] {
                 let service = &config.services[name];
                 assert_eq!(service.listen.to_string(), listen);
-                assert_eq!(service.local_clients, path);
+                assert_eq!(service.local_clients, LocalPath::Proxy);
             }
         }
     }
