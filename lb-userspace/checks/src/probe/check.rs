@@ -121,6 +121,8 @@ pub struct Check {
     database: Option<Arc<Database>>,
     /// The connection of an HTTP check, if it may stay open between checks.
     kept: Option<Arc<KeptConnection>>,
+    /// True if that connection also stays open after an answer that fails the check.
+    expects_failures: bool,
     settings: Arc<CheckSettings>,
 }
 
@@ -200,7 +202,7 @@ impl Check {
         Self {
             database: Database::new(&settings.check, &peer).map(Arc::new),
             kept: None,
-
+            expects_failures: false,
             server: peer,
             service_address: has_check_address.then_some(server.address),
             settings: Arc::clone(settings),
@@ -214,6 +216,12 @@ impl Check {
         } else if self.settings.check.keep_alive {
             self.kept.get_or_insert_default();
         }
+    }
+
+    /// Sets whether clients wait for an election. Servers then fail many checks in a short time, and
+    /// each answer must not cost them a new connection.
+    pub fn expect_failures(&mut self, are_expected: bool) {
+        self.expects_failures = are_expected;
     }
 
     /// Returns the connection to the server, if it is a database.
@@ -306,7 +314,12 @@ impl Check {
             (outcome, detail) = rejection;
             found.role = None;
         }
-        if let Some(kept) = self.kept.as_ref().filter(|_| !outcome.passed()) {
+        let has_answered = matches!(
+            outcome,
+            Outcome::UnexpectedStatus | Outcome::UnexpectedContent
+        );
+        let is_usual = outcome.passed() || has_answered && self.expects_failures;
+        if let Some(kept) = self.kept.as_ref().filter(|_| !is_usual) {
             kept.forget();
         }
         let expiry = outcome.passed().then(|| self.server.expiry_warning());

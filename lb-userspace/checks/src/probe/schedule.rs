@@ -99,6 +99,11 @@ impl Schedule {
         self.is_urgent
     }
 
+    /// Returns true if the checks follow `queue_interval`.
+    pub fn do_clients_wait(&self) -> bool {
+        self.interval == CheckInterval::Queue
+    }
+
     /// Sets the interval for the next checks.
     pub fn set_interval(&mut self, interval: CheckInterval) {
         self.interval = interval;

@@ -254,6 +254,8 @@ impl Runner {
         // A check is requested after a client has failed, so it must test a new connection.
         let may_keep = has_room && !checked_server.schedule.is_urgent();
         checked_server.check.allow_keeping(may_keep);
+        let do_clients_wait = checked_server.schedule.do_clients_wait();
+        checked_server.check.expect_failures(do_clients_wait);
         let check = checked_server.check.clone();
         let connections = check.connections();
         // The last quarter of the connections is for the leader decision.

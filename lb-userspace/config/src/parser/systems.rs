@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
+use std::time::Duration;
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -85,6 +86,7 @@ impl Systems {
             if drops_replica && let Some(role) = pool.get_mut("role").and_then(as_table_mut) {
                 role.remove("replica");
             }
+            limit_fast_interval(pool, &span);
             if has_own_list {
                 pool.remove("discover");
             }
@@ -134,6 +136,23 @@ fn has_only_leader_condition(pool: &DeTable<'_>) -> bool {
     let test = |key| Some(pool.get("role")?.get_ref().get(key)?.get_ref());
     let is_condition = |test: &DeValue<'_>| test.is_table() && test.get("path").is_none();
     test("leader").is_some_and(is_condition) && test("replica").is_none()
+}
+
+/// Shortens the `fast_interval` of the system at `system_span` to the pool's `interval`. A key that is
+/// not in the file must not make it invalid.
+fn limit_fast_interval(pool: &mut DeTable<'_>, system_span: &Range<usize>) {
+    let Some(check) = pool.get_mut("check").and_then(as_table_mut) else {
+        return;
+    };
+    let parse = value::duration(Duration::ZERO..=Duration::MAX);
+    if let Some(interval) = check.get("interval").cloned()
+        && let Some(fast) = check.get_mut("fast_interval")
+        && fast.span() == *system_span
+        && let (Ok(limit), Ok(time)) = (parse(interval.get_ref()), parse(fast.get_ref()))
+        && time > limit
+    {
+        *fast = copy_to(interval.get_ref(), system_span);
+    }
 }
 
 fn read_system(path: &str) -> Result<System, String> {

@@ -2,6 +2,7 @@
 //!
 //! A kept connection does not prove that a new client can connect. So it is replaced about as often as
 //! HAProxy would connect, and after anything unusual: a failed check, or a check that was requested.
+//! While clients wait for an election, an answer that fails the check is not unusual.
 
 use std::time::Duration;
 

@@ -25,7 +25,10 @@ fn check_with(address: SocketAddr, keep_alive: bool) -> Check {
 
 /// Returns the number of the connection that each of eight checks has used. `answer` gets the number
 /// of the check.
-async fn connections_of_checks(keep_alive: bool, answer: fn(usize) -> &'static str) -> Vec<usize> {
+async fn connections_of_checks(
+    new_check: fn(SocketAddr) -> Check,
+    answer: fn(usize) -> &'static str,
+) -> Vec<usize> {
     let (used, count) = (
         Arc::new(parking_lot::Mutex::new(Vec::new())),
         AtomicUsize::new(0),
@@ -41,7 +44,7 @@ async fn connections_of_checks(keep_alive: bool, answer: fn(usize) -> &'static s
             }
         }
     });
-    let check = check_with(address.await, keep_alive);
+    let check = new_check(address.await);
     for _ in 0..8 {
         check.run().await;
     }
@@ -50,9 +53,9 @@ async fn connections_of_checks(keep_alive: bool, answer: fn(usize) -> &'static s
 
 #[tokio::test]
 async fn a_connection_serves_five_checks_and_none_after_a_failure() {
-    let used = connections_of_checks(true, |_| PLAIN).await;
+    let used = connections_of_checks(keeping_check, |_| PLAIN).await;
     assert_eq!(used, [0, 0, 0, 0, 0, 1, 1, 1]);
-    let used = connections_of_checks(true, |check| match check {
+    let used = connections_of_checks(keeping_check, |check| match check {
         2 => "HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n",
         _ => PLAIN,
     });
@@ -60,9 +63,23 @@ async fn a_connection_serves_five_checks_and_none_after_a_failure() {
 }
 
 #[tokio::test]
+async fn failed_checks_share_a_connection_while_clients_wait() {
+    let new_check = |address| {
+        let mut check = keeping_check(address);
+        check.expect_failures(true);
+        check
+    };
+    let used = connections_of_checks(
+        new_check,
+        |_| "HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n",
+    );
+    assert_eq!(used.await, [0, 0, 0, 0, 0, 1, 1, 1]);
+}
+
+#[tokio::test]
 async fn no_header_keeps_a_connection_without_the_key() {
     let used = connections_of_checks(
-        false,
+        |address| check_with(address, false),
         |_| "HTTP/1.1 200 OK\r\nserver: nginx\r\ncontent-length: 0\r\n\r\n",
     );
     assert_eq!(used.await, [0, 1, 2, 3, 4, 5, 6, 7]);
