@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::fmt::Display;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
@@ -222,7 +222,9 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let is_one_active = peers
         .as_ref()
         .is_none_or(|parsed| parsed.peers.active == ActiveBalancers::One);
-    if let (Some(span), true, true) = (peers_span, is_one_active, snat_addresses.is_empty()) {
+    if let (Some(span), true, true) = (peers_span, is_one_active, snat_addresses.is_empty())
+        && !services.as_ref().is_some_and(is_application_host)
+    {
         let services = services.iter().flat_map(BTreeMap::values);
         let vips = services.flat_map(|service| &service.listen);
         let vips: BTreeSet<IpAddr> = vips.map(|listen| listen.get_ref().ip()).collect();
@@ -384,6 +386,16 @@ fn read_interfaces(fields: &mut Fields<'_>) -> Vec<String> {
     let interfaces = fields.read_list("interface", value::interface);
     report_duplicates(fields, "interface", &interfaces);
     into_values(interfaces)
+}
+
+/// Returns true if the services are on loopback, and at most the proxy has further addresses. They
+/// do not move between the balancers, and no connection needs SNAT.
+fn is_application_host(services: &BTreeMap<ServiceName, ParsedService>) -> bool {
+    let is_loopback = |listen: &Spanned<SocketAddr>| listen.get_ref().ip().is_loopback();
+    services.values().all(|service| match service.mode {
+        Mode::Proxy => service.listen.iter().any(is_loopback),
+        _ => service.listen.iter().all(is_loopback),
+    })
 }
 
 /// Returns the addresses and the ports, if they are configured.
