@@ -386,3 +386,38 @@ fn only_a_pool_without_a_choice_of_routes_needs_no_route() {
         assert_eq!(config.map(|it| it.services["write"].route), route, "{keys}");
     }
 }
+
+#[test]
+fn waiting_clients_cause_at_most_15_connections_a_second_to_a_host() {
+    // One connection for the service port, and one for each path if the server only knows HTTP/1.0.
+    for (system, connections) in [
+        ("patroni", 3),
+        ("raft", 3),
+        ("d-engine", 2),
+        ("zookeeper", 1),
+    ] {
+        let check = &parse(system, "", "").pools["db"].check;
+        let shortest = check.fast_interval.min(check.queue_interval);
+        assert!(
+            shortest * 15 >= Duration::from_secs(connections),
+            "{system}"
+        );
+    }
+}
+
+#[test]
+fn shorter_intervals_in_the_file_replace_those_of_the_system() {
+    for (keys, fast_ms, queue_ms) in [
+        ("interval = '5s'", 400, 400),
+        ("interval = '200ms'", 200, 200),
+        ("fast_interval = '50ms'", 50, 50),
+        ("queue_interval = '20ms'", 400, 20),
+    ] {
+        let check = &parse("patroni", &format!("check.{keys}"), "").pools["db"].check;
+        let found = [check.fast_interval, check.queue_interval].map(|time| time.as_millis());
+        assert_eq!(found, [fast_ms, queue_ms], "{keys}");
+    }
+    let pool = "system = 'patroni'\nserver = 'db1'\ncheck.fast_interval = '2s'";
+    let problems = Config::parse(&text(pool, "")).unwrap_err();
+    assert!(problems[0].message.contains("longer than the interval"));
+}

@@ -76,6 +76,16 @@ fn check_forwarded_port(hook: Hook, family: Family, what: &str) {
 }
 
 #[test]
+fn local_clients_that_are_meant_for_the_proxy_cause_no_message() {
+    privileged!();
+    let site = Site::start(|it| it.write_service = "local_clients = \"proxy\"".to_owned());
+    for service in [address::WRITE, address::READ] {
+        connect(site.lab.balancer(), service.into()).unwrap();
+    }
+    expect_status(&site, ": 1 from this host");
+}
+
+#[test]
 fn other_interfaces_and_this_host_are_served_unless_the_file_excludes_them() {
     privileged!();
     let spec = spec_for(Hook::Tc).clients(2);
