@@ -93,6 +93,9 @@ pub struct Status {
     /// Targets that get no new connections, with connections that are reset at a deadline.
     #[serde(default)]
     pub draining: Vec<DrainingStatus>,
+    /// Targets that were reset, and may still have connections of local clients.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub resetting: Vec<DrainingTarget>,
     /// Targets that get no new connections, with connections that stay until they are idle.
     #[serde(default)]
     pub moving: Vec<MovingStatus>,

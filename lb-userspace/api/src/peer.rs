@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use lb_config::{PoolName, ServerName, ServiceName};
 use serde::{Deserialize, Serialize};
 
-use super::{DrainingStatus, Fitness, Grade, Status};
+use super::{Concern, DrainingStatus, Fitness, Grade, Status, Urgency};
 
 /// State of the replication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,7 +58,7 @@ pub struct PeerReport {
     pub lacks_commands: bool,
     /// Its paused services.
     pub paused: BTreeSet<ServiceName>,
-    /// Its targets with connections that are reset at a deadline.
+    /// Its targets with connections that are reset at a deadline, or whose reset is unfinished.
     pub draining: Vec<DrainingTarget>,
     /// The parts of its configuration that differ: `pool.kv`, `snat`.
     pub different_settings: Vec<String>,
@@ -90,6 +90,29 @@ pub struct DrainingTarget {
     pub pool: Option<PoolName>,
     /// Name of the server.
     pub server: ServerName,
+    /// True if connections of local clients could not be reset, and still reach the server.
+    #[serde(default)]
+    pub reset_failed: bool,
+}
+
+impl DrainingTarget {
+    /// Returns a message if the reset has failed.
+    #[must_use]
+    pub fn concern(&self) -> Option<Concern> {
+        let Self {
+            service, server, ..
+        } = self;
+        self.reset_failed.then(|| Concern {
+            // An urgent message would move the VIP, which does not help these clients.
+            urgency: Urgency::Soon,
+            what: format!(
+                "Local clients of {service} still use {server}, because lb cannot reset their connections."
+            ),
+            mend: "Restart these clients, which are probably in containers. `lb check --host` shows what \
+                   lb lacks."
+                .to_owned(),
+        })
+    }
 }
 
 impl From<DrainingStatus> for DrainingTarget {
@@ -98,6 +121,7 @@ impl From<DrainingStatus> for DrainingTarget {
             service: target.service,
             pool: target.pool,
             server: target.server,
+            reset_failed: false,
         }
     }
 }

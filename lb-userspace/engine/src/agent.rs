@@ -15,6 +15,7 @@ pub(crate) mod invariants;
 mod knowledge;
 mod limit_hint;
 mod links;
+pub(crate) mod local_clients;
 mod lookups;
 mod member_lists;
 pub mod outlook;

@@ -48,6 +48,7 @@ pub use action::{Action, CheckInterval, NicVips, Notice, ProblemSource, Unconfig
 pub use agent::Agent;
 pub use agent::drain_policy::ResetCause;
 pub use agent::first_server::{FirstChoice, PeerChoices};
+pub use agent::local_clients::ResetProgress;
 pub use agent::outlook::Reach;
 pub use agent::replication::{Refusal, TargetDescription};
 pub use agent::status::Summary;

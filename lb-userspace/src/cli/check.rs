@@ -4,7 +4,7 @@ use std::env;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use lb_api::{ReloadResponse, Status, path};
+use lb_api::{Concern, ReloadResponse, Status, path};
 use lb_checks::credentials;
 use lb_config::text::printable;
 use lb_config::{Config, LoadError, Problem, explain_io_error};
@@ -15,6 +15,7 @@ use lb_host::network::nics::Nics;
 use lb_host::process::log;
 use lb_import::Warning;
 use lb_kernel::load::{Features, Support, missing_on_host};
+use lb_kernel::sockets::containers;
 use lb_shell::agent::{haproxy_file, host_network};
 use lb_shell::peers::ChannelKeys;
 use serde::Serialize;
@@ -197,6 +198,18 @@ fn print_features(features: &Features, out: &mut dyn Write) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns a warning if the agent cannot reset the connections of containers. `status` is that of the
+/// running agent, which may have fewer privileges than this process.
+fn predict_container_concern(config: &Config, file: &Path, status: &Status) -> Option<Concern> {
+    config.cgroup.cgroup()?;
+    let concern = containers::concern();
+    let can_reset =
+        || super::unit_access::can_reset_containers(file).unwrap_or_else(containers::can_reset);
+    let applies =
+        status.host_concerns.contains(&concern) || config.steers_containers() && !can_reset();
+    applies.then_some(concern)
+}
+
 /// Checks a configuration that was parsed without errors for further problems: missing files,
 /// and with `--host` anything else that this host lacks.
 fn check(
@@ -238,6 +251,7 @@ fn check(
             predict_concerns(&config.clone().expand_wildcards(&addresses), &nics, &own);
         concerns.extend(runtime.block_on(predict_hook_concern(&config, &nics)));
         concerns.extend(runtime.block_on(predict_source_concern(&config, &nics)));
+        concerns.extend(predict_container_concern(&config, file, &status));
         let texts = concerns.iter().map(|it| format!("{} {}", it.what, it.mend));
         warnings.extend(texts.map(Finding::without_position));
     } else {

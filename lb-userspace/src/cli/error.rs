@@ -69,6 +69,16 @@ pub enum Failure {
         /// What has failed, in the order of time.
         problems: Vec<String>,
     },
+    /// A drain has left connections of local clients open.
+    #[error(
+        "clients on {host} still use {server}, because their connections cannot be reset; see `lb status` on {host}"
+    )]
+    NotReset {
+        /// The balancer.
+        host: String,
+        /// The server of the connections.
+        server: lb_config::ServerName,
+    },
     /// `lb pause` with a command: the service is still paused.
     #[error("cannot resume {service}, so its pause ends by itself within {timeout}")]
     NotResumed {

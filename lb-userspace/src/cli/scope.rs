@@ -21,6 +21,9 @@ pub(super) struct Scope {
 impl Scope {
     /// Returns true if a balancer in the scope still has connections to a target for which `matches`
     /// is true, and will reset them. Balancers that are not connected do not count.
+    ///
+    /// # Errors
+    /// [`Failure::NotReset`] if such connections have survived their reset.
     pub(super) fn is_draining(
         self,
         socket: &Path,
@@ -28,6 +31,7 @@ impl Scope {
         progress: &mut Progress,
     ) -> Result<bool, Failure> {
         let status: Status = client::fetch(socket, path::STATUS)?;
+        self.check_resets(&status, &matches)?;
         let mut own = status.draining;
         own.retain(|target| matches(&target.clone().into()));
         let (mut sessions, mut total) = (BusySessions::default(), 0);
@@ -42,12 +46,41 @@ impl Scope {
         let peers = peers.filter(|peer| peer.connected && !self.local);
         let mut reports = peers.filter_map(|peer| peer.report.as_ref());
         // A slow balancer may not have begun to drain.
-        let has_others =
-            reports.any(|report| report.lacks_commands || report.draining.iter().any(&matches));
+        let has_others = status.resetting.iter().any(&matches)
+            || reports.any(|report| report.lacks_commands || report.draining.iter().any(&matches));
         let open: u64 = own.iter().map(|target| target.connections).sum();
         progress.has_only_subscribers = !has_others && (1..=sessions.subscription).contains(&open);
         progress.may_have_subscribers = open > 0 || !(self.local || status.peers.is_empty());
         Ok(!own.is_empty() || has_others)
+    }
+
+    /// Fails if a balancer in the scope could not reset the connections of a matching target.
+    fn check_resets(
+        self,
+        status: &Status,
+        matches: impl Fn(&DrainingTarget) -> bool,
+    ) -> Result<(), Failure> {
+        let check = |host: String, targets: &[DrainingTarget]| match targets
+            .iter()
+            .find(|it| it.reset_failed && matches(it))
+        {
+            Some(target) => Err(Failure::NotReset {
+                host,
+                server: target.server.clone(),
+            }),
+            None => Ok(()),
+        };
+        check("this host".to_owned(), &status.resetting)?;
+        for peer in status
+            .peers
+            .iter()
+            .filter(|peer| peer.connected && !self.local)
+        {
+            if let Some(report) = &peer.report {
+                check(peer.address.to_string(), &report.draining)?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -53,6 +53,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         services: _,
         pools,
         draining,
+        resetting: _,
         moving: _,
         fates,
         overrides,

@@ -1,23 +1,26 @@
-//! Finds the files that work for root, but not for `lb.service`, which runs as the user `lb`.
+//! Finds what works for root, but not for `lb.service`, which runs as the user `lb`.
 
 use std::path::Path;
+use std::process::Command;
 use std::{fs, thread};
 
 use lb_config::{Config, LogOutput};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
+/// Files in this directory are meant for the unit.
+const CONFIG_DIRECTORY: &str = "/etc/lb";
 /// The only place in which the unit may write a log.
 const LOG_DIRECTORY: &str = "/var/log/lb";
 
-/// Returns a message for each such file, if `file` is meant for the unit. `read_files` reads the files
+/// Returns a message for each file that the unit cannot use, if `file` is meant for the unit. `read_files` reads the files
 /// that the configuration names, and returns its errors.
 pub(super) fn problems(
     file: &Path,
     config: &Config,
     read_files: impl Fn() -> Vec<String> + Sync,
 ) -> Vec<String> {
-    let is_for_unit = geteuid().is_root() && file.starts_with("/etc/lb");
+    let is_for_unit = geteuid().is_root() && file.starts_with(CONFIG_DIRECTORY);
     let users = is_for_unit.then(|| fs::read_to_string("/etc/passwd").ok());
     let Some(ids) = users.flatten().as_deref().and_then(find_ids) else {
         return Vec::new();
@@ -47,6 +50,36 @@ pub(super) fn problems(
         ));
     }
     problems
+}
+
+/// Returns whether the unit may reset the connections of containers. Returns `None` if `file` is not
+/// meant for it, or if systemd does not know it.
+pub(super) fn can_reset_containers(file: &Path) -> Option<bool> {
+    if !std::path::absolute(file)
+        .ok()?
+        .starts_with(CONFIG_DIRECTORY)
+    {
+        return None;
+    }
+    let output = Command::new("systemctl")
+        .args(["show", "lb.service"])
+        .output()
+        .ok()?;
+    allows_other_namespaces(&String::from_utf8_lossy(&output.stdout))
+}
+
+/// Evaluates the output of `systemctl show`.
+fn allows_other_namespaces(properties: &str) -> Option<bool> {
+    let has = |key: &str, word: &str| {
+        let mut lines = properties.lines().filter_map(|line| line.split_once('='));
+        lines.any(|(name, value)| name == key && value.split(' ').any(|it| it == word))
+    };
+    let is_root = has("User", "root") || !properties.lines().any(|line| line.starts_with("User="));
+    let has_capability =
+        |name| has("CapabilityBoundingSet", name) && (is_root || has("AmbientCapabilities", name));
+    let may_enter = has("RestrictNamespaces", "no") || has("RestrictNamespaces", "net");
+    has("LoadState", "loaded")
+        .then(|| may_enter && has_capability("cap_sys_admin") && has_capability("cap_sys_ptrace"))
 }
 
 fn find_ids(passwd: &str) -> Option<(Uid, Gid)> {
@@ -93,6 +126,28 @@ mod tests {
     use rustix::thread::{CapabilitySet, capabilities};
 
     use super::*;
+
+    #[test]
+    fn a_unit_needs_capabilities_and_network_namespaces_to_reset_containers() {
+        let both = "cap_sys_ptrace cap_sys_admin";
+        for (user, ambient, namespaces, expected) in [
+            ("User=lb", both, "net", true),
+            ("User=lb", both, "yes", false),
+            ("User=lb", "cap_sys_admin", "net", false),
+            ("", "", "no", true),
+        ] {
+            let properties = format!(
+                "LoadState=loaded\n{user}\nCapabilityBoundingSet={both}\n\
+                 AmbientCapabilities={ambient}\nRestrictNamespaces={namespaces}"
+            );
+            assert_eq!(
+                allows_other_namespaces(&properties),
+                Some(expected),
+                "{properties}"
+            );
+        }
+        assert_eq!(allows_other_namespaces("LoadState=not-found"), None);
+    }
 
     #[test]
     fn a_file_of_root_is_read_as_the_user_of_the_unit() {

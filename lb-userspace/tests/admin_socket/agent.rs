@@ -263,6 +263,7 @@ pub fn status() -> Status {
             ],
         }],
         draining: vec![],
+        resetting: vec![],
         moving: vec![],
         fates: vec![],
         overrides: vec![],

@@ -3,6 +3,7 @@
 //! without any program on a NIC.
 
 mod load;
+mod resets;
 mod retries;
 mod tables;
 mod waiting;
@@ -207,7 +208,7 @@ fn the_service_resets_idle_clients_in_its_own_namespace() {
     privileged!(LocalClients);
     let site = site(Family::V4, "");
     site.balancer
-        .expect_log("such as containers, stay connected");
+        .expect_log("cannot reset the connections of containers");
     let mut sessions = site.sessions(WRITE.into());
     // The agent cannot reach this socket, which must not keep it from resetting the host's socket.
     let _in_container = sessions.pop();

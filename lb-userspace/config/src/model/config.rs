@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{HaproxySocket, Log, Mode, Peers, Pool, Service, Web, print};
+use super::{HaproxySocket, LocalPath, Log, Mode, Peers, Pool, Service, Web, print};
 use crate::base::name::{PoolName, ServiceName};
 use crate::words;
 
@@ -55,6 +55,13 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns true if programs in other network namespaces may connect directly to a server.
+    pub fn steers_containers(&self) -> bool {
+        let is_direct =
+            |it: &Service| it.mode != Mode::Proxy && it.local_clients == LocalPath::Connect;
+        self.cgroup.cgroup().is_some() && self.services.values().any(is_direct)
+    }
+
     /// Returns true if the agent must select the network interfaces. A cgroup without an interface
     /// means that all clients are on this host, unless a service listens on all addresses.
     pub fn needs_default_interfaces(&self) -> bool {

@@ -70,7 +70,7 @@ pub struct Balancer {
 enum Step {
     Discover(Discovered),
     AgreeOnChoices,
-    Rate(HostHealth, BTreeSet<TargetId>),
+    Rate(HostHealth, BTreeSet<TargetId>, Vec<lb_api::DrainingTarget>),
     Publish(Box<Outlook>),
     EndHandover,
 }
@@ -98,7 +98,9 @@ impl Balancer {
             match step {
                 Step::Discover(found) => self.discover(found, clock),
                 Step::AgreeOnChoices => self.agree_on_choices(clock),
-                Step::Rate(health, drained) => self.rate(health, &drained, clock),
+                Step::Rate(health, drained, resetting) => {
+                    self.rate(health, &drained, resetting, clock)
+                }
                 Step::Publish(outlook) => self.publish(*outlook, clock),
                 Step::EndHandover => self.end_handover(clock),
             }

@@ -25,6 +25,8 @@ pub struct Round {
     pub health: HostHealth,
     /// The draining targets that have no open connection, or in a pause only subscriptions.
     pub drained: BTreeSet<TargetId>,
+    /// See [`lb_api::Status::resetting`].
+    pub resetting: Vec<DrainingTarget>,
 }
 
 impl Balancer {
@@ -38,7 +40,7 @@ impl Balancer {
         self.hear_peers(&coordination, &changed, clock);
         self.apply_peer_commands(&mut coordination, clock);
         self.coordination = Some(coordination);
-        let rate = Step::Rate(round.health, round.drained);
+        let rate = Step::Rate(round.health, round.drained, round.resetting);
         self.steps
             .extend([Step::AgreeOnChoices, rate, Step::EndHandover]);
     }
@@ -55,7 +57,13 @@ impl Balancer {
     }
 
     /// Rates this balancer, and saves the news.
-    pub(super) fn rate(&mut self, health: HostHealth, drained: &BTreeSet<TargetId>, clock: Clock) {
+    pub(super) fn rate(
+        &mut self,
+        health: HostHealth,
+        drained: &BTreeSet<TargetId>,
+        resetting: Vec<DrainingTarget>,
+        clock: Clock,
+    ) {
         let (agent, has_vip) = (&self.agent, self.has_vip());
         let Some(coordination) = &mut self.coordination else {
             return;
@@ -65,7 +73,11 @@ impl Balancer {
         let outlook = Outlook {
             fitness: coordination.rate(agent, health, has_vip, clock.now),
             paused: agent.services_in(ServiceState::Paused),
-            draining: draining.into_iter().map(DrainingTarget::from).collect(),
+            draining: draining
+                .into_iter()
+                .map(DrainingTarget::from)
+                .chain(resetting)
+                .collect(),
             digests: Arc::clone(&coordination.digests),
             leaders: agent.leaders(),
             clusters: agent.testimonies(clock.now),

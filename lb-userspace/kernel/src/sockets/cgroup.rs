@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 
 use lb_api::{Concern, Urgency};
 use lb_config::LocalClients;
-use rustix::thread::{CapabilitySet, capabilities};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::diag::SockDiag;
 use crate::load::OpenError;
@@ -46,11 +45,7 @@ impl Cgroup {
         has_interfaces: bool,
     ) -> Result<Option<Self>, OpenError> {
         match clients {
-            LocalClients::Cgroup(path) => {
-                let cgroup = Self::find(path)?;
-                warn_if_containers_cannot_be_reset();
-                Ok(Some(cgroup))
-            }
+            LocalClients::Cgroup(path) => Self::find(path).map(Some),
             LocalClients::None => Ok(None),
             LocalClients::SameNetwork
                 if !has_interfaces || !Path::new(HOST_NETWORK_FILE).exists() =>
@@ -136,19 +131,6 @@ fn is_own_container(cgroup: &fs::Metadata, mounts: &str) -> bool {
         && cgroup.nlink() <= 2
         && own.lines().any(|line| line == "0::/")
         && namespace_roots.any(|(_, mount)| is_cgroup(mount))
-}
-
-/// Logs a warning if the agent cannot enter other network namespaces, as with `lb.service`. A
-/// configured cgroup can have processes in such namespaces.
-fn warn_if_containers_cannot_be_reset() {
-    let required = CapabilitySet::SYS_ADMIN | CapabilitySet::SYS_PTRACE;
-    if capabilities(None).is_ok_and(|own| !own.effective.contains(required)) {
-        warn!(
-            "after a failover, clients in other network namespaces, such as containers, stay \
-             connected to the old leader; if `cgroup` has such clients, give lb CAP_SYS_ADMIN and \
-             CAP_SYS_PTRACE"
-        );
-    }
 }
 
 /// Logs that processes on this host cannot reach the services. This is not a warning, because

@@ -105,13 +105,23 @@ impl SocketHandle {
     /// Returns the socket's own address, and its silence if no bytes are queued. Returns `None` if the
     /// connection is no longer established.
     pub(super) fn sample(&self) -> Option<(SocketAddr, Option<Silence>)> {
-        let (diag, mut sample) = (&self.diag, None);
+        self.query(parse_sample)
+    }
+
+    /// Returns true if the server has not answered the SYN yet.
+    pub(super) fn is_opening(&self) -> bool {
+        let socket = self.query(parse_message);
+        socket.is_some_and(|socket| socket.state == ConnectionState::Opening)
+    }
+
+    fn query<T>(&self, parse: fn(&[u8]) -> Option<T>) -> Option<T> {
+        let (diag, mut answer) = (&self.diag, None);
         let (family, id) = (self.family, &self.id);
         (diag.send_request(SOCK_DIAG_BY_FAMILY, NLM_F_ACK, family, REQUEST_INFO, id)).ok()?;
         diag.0
-            .read_responses(|message| sample = parse_sample(message))
+            .read_responses(|message| answer = parse(message))
             .ok()?;
-        sample
+        answer
     }
 
     /// Returns the netlink socket that this handle keeps open. Other handles may share it.
@@ -189,7 +199,7 @@ impl SockDiag {
         )
     }
 
-    fn open_in(namespace: &File) -> io::Result<Self> {
+    pub(super) fn open_in(namespace: &File) -> io::Result<Self> {
         // setns changes the namespace of a thread, so use a new thread and end it afterwards. The
         // socket stays in the namespace where it was opened.
         thread::scope(|scope| {

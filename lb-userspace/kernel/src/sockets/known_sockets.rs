@@ -96,6 +96,13 @@ impl KnownSockets {
         result
     }
 
+    /// Returns true if the socket is known, and its server has not answered the SYN yet.
+    pub(super) fn is_opening(&self, connection: &SocketConnection) -> bool {
+        let known = self.0.get(&connection.cookie);
+        let handle = known.and_then(|(_, handle)| handle.as_ref());
+        handle.is_some_and(SocketHandle::is_opening)
+    }
+
     /// Closes a connection if its socket is known. Returns the handle of the socket if it was
     /// closed.
     pub(super) fn destroy(&mut self, connection: &SocketConnection) -> Option<SocketHandle> {

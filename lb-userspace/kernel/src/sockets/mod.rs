@@ -11,6 +11,7 @@
 
 mod cells;
 mod cgroup;
+pub mod containers;
 mod detach;
 mod diag;
 mod known_sockets;

@@ -8,14 +8,20 @@
 //! Connections of a former leader are closed first. After that, targets with few connections come
 //! first. The thread checks for a new request after each small batch, so a request does not wait
 //! until thousands of other connections are closed.
+//!
+//! The thread also ends each `connect()` that waits for a server that is DOWN. The open connections
+//! of such a server may stay, but a handshake has no work to lose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use lb_common::tables::socket::SocketCookie;
 use lb_common::tables::target::TargetId;
+use lb_engine::ResetProgress;
+use parking_lot::Mutex;
 use tracing::{debug, info, warn};
 
 use super::diag::{
@@ -36,9 +42,11 @@ const PAUSE_IDLE: Duration = Duration::from_millis(500);
 /// If there was nothing to reset, the pause is also at least this many times as long as the search
 /// took. So the searches use at most 1 % of a CPU core.
 const IDLE_PAUSE_FACTOR: u32 = 100;
-/// Maximum number of searches for a socket. A socket that is never found has no connection any
-/// more, but its process has not closed it yet.
+/// Maximum number of searches for a socket. A socket that is never found is in an inaccessible
+/// network namespace, or has no connection.
 const MAX_SEARCHES: u32 = 20;
+/// The reset of a socket has failed after this many searches, which take about a second.
+const FAILED_SEARCHES: u32 = 10;
 /// Number of connections that are closed before a new request is considered.
 const BATCH: usize = 64;
 
@@ -50,7 +58,30 @@ const MISSING_AGE_MS: u64 = 5000;
 
 /// Controls the thread that resets connections. The thread ends when this is dropped.
 #[derive(Debug)]
-pub struct SocketResets(Worker<Vec<TargetId>>);
+pub struct SocketResets {
+    worker: Worker<Vec<TargetId>>,
+    shared: Arc<Mutex<Shared>>,
+}
+
+/// What the thread and the main loop tell each other.
+#[derive(Debug, Default)]
+struct Shared {
+    /// The targets that were reset after the thread has last begun to read the tables.
+    requested: BTreeSet<TargetId>,
+    /// The other targets that may have stale connections.
+    unfinished: BTreeMap<TargetId, ResetProgress>,
+    /// The targets whose servers are DOWN.
+    down: BTreeSet<TargetId>,
+    has_sockets: bool,
+}
+
+/// The attempts to close a stale connection.
+#[derive(Clone, Copy)]
+struct Search {
+    connection: SocketConnection,
+    misses: u32,
+    is_closed: bool,
+}
 
 impl SocketResets {
     /// Starts the thread. It first resets stale connections that are already in `table`, because a
@@ -62,7 +93,9 @@ impl SocketResets {
     /// # Errors
     /// The thread cannot be started.
     pub fn start(table: SocketTable, steers: bool) -> io::Result<Self> {
+        let shared = Arc::default();
         let worker = ResetWorker {
+            shared: Arc::clone(&shared),
             table,
             known_sockets: KnownSockets::default(),
             searches: BTreeMap::new(),
@@ -74,22 +107,49 @@ impl SocketResets {
         Worker::start("socket-resets", move |receiver| {
             worker.run(&receiver, steers)
         })
-        .map(Self)
+        .map(|worker| Self { worker, shared })
     }
 
-    /// Resets all stale connections now, because the generation of a target was incremented. The
+    /// Resets all stale connections now, because the generations of `targets` were incremented. The
     /// connections of the `deposed` targets, which no longer lead, come first.
-    pub fn reset(&self, deposed: Vec<TargetId>) {
-        self.0.send(deposed);
+    pub fn reset(&self, targets: &[TargetId], deposed: Vec<TargetId>) {
+        self.shared.lock().requested.extend(targets);
+        self.worker.send(deposed);
+    }
+
+    /// Returns the targets that may still have stale connections.
+    #[must_use]
+    pub fn unfinished(&self) -> BTreeMap<TargetId, ResetProgress> {
+        let shared = self.shared.lock();
+        let mut unfinished = shared.unfinished.clone();
+        for &target in &shared.requested {
+            unfinished.entry(target).or_default();
+        }
+        unfinished
+    }
+
+    /// Returns true if there were steered sockets when the thread last read the tables.
+    #[must_use]
+    pub fn has_sockets(&self) -> bool {
+        self.shared.lock().has_sockets
+    }
+
+    /// Replaces the targets whose servers are DOWN.
+    pub fn set_down(&self, targets: BTreeSet<TargetId>) {
+        let mut shared = self.shared.lock();
+        if shared.down != targets {
+            shared.down = targets;
+            self.worker.send(Vec::new());
+        }
     }
 }
 
 struct ResetWorker {
+    shared: Arc<Mutex<Shared>>,
     table: SocketTable,
     known_sockets: KnownSockets,
-    /// The sockets that have to be closed, each with the number of searches for it. Closing a
-    /// socket adds [`MAX_SEARCHES`] to its number, so that it is not searched for again.
-    searches: BTreeMap<SocketCookie, (SocketConnection, u32)>,
+    /// The sockets that have to be closed.
+    searches: BTreeMap<SocketCookie, Search>,
     /// Targets that no longer lead, and may have stale connections.
     deposed: BTreeSet<TargetId>,
     /// When the next search for sockets that no longer exist is due.
@@ -107,7 +167,6 @@ impl ResetWorker {
                  CONFIG_INET_DIAG_DESTROY): after a failover, clients on this host stay connected \
                  to the old leader until one side closes"
             );
-            return;
         }
         let mut pause = PAUSE_MIN;
         loop {
@@ -141,11 +200,15 @@ impl ResetWorker {
     /// if a new request has interrupted the work. If there are no stale connections, looks up the
     /// sockets that may have to be closed later.
     fn check(&mut self, receiver: &Receiver<Vec<TargetId>>) -> io::Result<Option<bool>> {
+        self.take_requests();
         let connections = self.table.sockets()?;
+        self.shared.lock().has_sockets = !connections.is_empty();
         let mut due = self.due_connections(&connections)?;
+        self.publish_progress();
         if due.is_empty() {
             self.deposed.clear();
             self.known_sockets.update(&connections);
+            self.abort_handshakes(&connections);
             self.release_missing(&connections)?;
             return Ok(Some(false));
         }
@@ -165,12 +228,47 @@ impl ResetWorker {
             };
             left += missing.len();
             for connection in missing {
-                self.count_search(&connection, 1);
+                let search = self.searches.entry(connection.cookie);
+                search.and_modify(|search| search.misses += 1);
             }
         }
+        self.publish_progress();
+        self.abort_handshakes(&connections);
         let ended = due.len() - left;
         debug!(ended, at_once, left, "reset connections of this host");
         result.map(|()| Some(left != 0))
+    }
+
+    /// Must be called before the tables are read. A later request stays in `requested`, so the result
+    /// of this reading cannot mark it as finished.
+    fn take_requests(&self) {
+        let mut shared = self.shared.lock();
+        for target in std::mem::take(&mut shared.requested) {
+            shared.unfinished.entry(target).or_default();
+        }
+    }
+
+    fn publish_progress(&self) {
+        let mut unfinished = BTreeMap::new();
+        for search in self.searches.values().filter(|search| !search.is_closed) {
+            let progress = unfinished.entry(search.connection.target).or_default();
+            if search.misses >= FAILED_SEARCHES {
+                *progress = ResetProgress::Failed;
+            }
+        }
+        self.shared.lock().unfinished = unfinished;
+    }
+
+    /// Ends each `connect()` with a known socket that waits for a server that is DOWN.
+    fn abort_handshakes(&mut self, connections: &[SocketConnection]) {
+        let down = self.shared.lock().down.clone();
+        let mut closed = Vec::new();
+        for connection in connections {
+            if down.contains(&connection.target) && self.known_sockets.is_opening(connection) {
+                closed.extend(self.known_sockets.destroy(connection));
+            }
+        }
+        self.disconnect_multipath(&closed);
     }
 
     /// Removes the entries of sockets that no longer exist. The kernel program removes an entry
@@ -235,16 +333,18 @@ impl ResetWorker {
                 let previous = self.searches.get(&connection.cookie);
                 // The process may have connected the same socket again, and the new connection may
                 // be stale, too.
-                let searches = previous.filter(|(previous, _)| *previous == connection);
-                (
-                    connection.cookie,
-                    (connection, searches.map_or(0, |(_, count)| *count)),
-                )
+                let previous = previous.filter(|search| search.connection == connection);
+                let new = Search {
+                    connection,
+                    misses: 0,
+                    is_closed: false,
+                };
+                (connection.cookie, previous.copied().unwrap_or(new))
             });
         self.searches = stale.collect();
         let due = self.searches.values();
-        let due = due.filter(|(_, searches)| *searches < MAX_SEARCHES);
-        Ok(due.map(|(connection, _)| *connection).collect())
+        let due = due.filter(|search| !search.is_closed && search.misses < MAX_SEARCHES);
+        Ok(due.map(|search| search.connection).collect())
     }
 
     /// Closes the connections with a known socket. Returns the remaining connections, or `None` if
@@ -265,7 +365,8 @@ impl ResetWorker {
                 match self.known_sockets.destroy(connection) {
                     Some(handle) => {
                         closed.push(handle);
-                        self.count_search(connection, MAX_SEARCHES);
+                        let search = self.searches.entry(connection.cookie);
+                        search.and_modify(|search| search.is_closed = true);
                     }
                     None => unknown.push(*connection),
                 }
@@ -293,12 +394,6 @@ impl ResetWorker {
             }
             // Do not ask again, because the kernel would try to load the missing module each time.
             Err(_) => self.lists_multipath = false,
-        }
-    }
-
-    fn count_search(&mut self, connection: &SocketConnection, count: u32) {
-        if let Some((_, searches)) = self.searches.get_mut(&connection.cookie) {
-            *searches += count;
         }
     }
 }

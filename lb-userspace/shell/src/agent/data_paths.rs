@@ -6,7 +6,7 @@ use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use lb_api::{Concern, PeerStatus};
+use lb_api::{Concern, DrainingTarget, PeerStatus};
 use lb_common::tables::service::ServiceId;
 use lb_config::{Config, Hook, OnStop, Service, Vips};
 use lb_engine::balancer::StateFile;
@@ -390,6 +390,10 @@ impl DataPaths {
         if let Some(gate) = self.kernel.as_ref().and_then(|it| it.gate.as_ref()) {
             gate.set_proxied_networks(agent.proxied_networks());
         }
+        if let Some(kernel) = &self.kernel {
+            // A server that was already unused becomes DOWN without a plan.
+            kernel.abort_handshakes(agent);
+        }
         self.proxy.refresh(config);
         if self.peers().is_some_and(PeerLink::has_failed) {
             self.reload_peers(config);
@@ -451,6 +455,13 @@ impl DataPaths {
         let concerns =
             |kernel: &KernelPath| kernel.concerns(&self.nics.borrow(), self.reader.proxy.detours());
         self.kernel.as_ref().map(concerns).unwrap_or_default()
+    }
+
+    /// Returns the targets that were reset, and may still have connections of local clients.
+    pub(super) fn resetting(&self, agent: &Agent) -> Vec<DrainingTarget> {
+        let describe =
+            |kernel: &KernelPath| agent.describe_resets(&kernel.socket_resets.unfinished());
+        self.kernel.as_ref().map(describe).unwrap_or_default()
     }
 
     /// Returns the state of the replication to the other balancer, if there is one.

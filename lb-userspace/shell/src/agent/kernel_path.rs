@@ -25,7 +25,7 @@ use lb_kernel::load::{Datapath, Extension, Needs};
 use lb_kernel::own_macs::OwnMacs;
 use lb_kernel::queue::QueueMaps;
 use lb_kernel::quiet::QuietCloser;
-use lb_kernel::sockets::{QuietSockets, SocketResets, SocketTable};
+use lb_kernel::sockets::{QuietSockets, SocketResets, SocketTable, containers};
 use lb_kernel::tables::{SnatConfig, Tables};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -46,7 +46,9 @@ pub(super) struct KernelPath {
     pub(super) tables: Tables,
     pub(super) peer: Option<PeerLink>,
     flow_sweeper: Arc<FlowSweeper>,
-    socket_resets: SocketResets,
+    pub(super) socket_resets: SocketResets,
+    /// True if the cgroup may have containers, whose connections the agent cannot reset.
+    lacks_container_access: bool,
     pub(super) quiet_closer: Arc<QuietCloser>,
     watched_addresses: watch::Sender<WatchedAddresses>,
     blocked_clients: BlockedClients,
@@ -196,7 +198,13 @@ impl KernelPath {
             last_sweep,
             closed,
         )?;
+        let lacks_container_access = config.cgroup.cgroup().is_some() && !containers::can_reset();
+        if lacks_container_access && config.steers_containers() {
+            let Concern { what, mend, .. } = containers::concern();
+            warn!("{what} {mend}");
+        }
         let path = Self {
+            lacks_container_access,
             blocked_clients,
             gate,
             _conntrack_cleaner: cleaner,
@@ -295,16 +303,18 @@ impl KernelPath {
         debug!(steps = plan.len(), took_us, "changed the tables");
         if !reset_targets.is_empty() {
             let (former_leaders, other_targets): (Vec<TargetId>, Vec<_>) = reset_targets
-                .into_iter()
+                .iter()
+                .copied()
                 .partition(|&id| agent.needs_leader(id));
             self.flow_sweeper
                 .reset(Urgency::LeaderChange, former_leaders.clone());
             self.flow_sweeper.reset(Urgency::Other, other_targets);
-            self.socket_resets.reset(former_leaders);
+            self.socket_resets.reset(&reset_targets, former_leaders);
             if let Some(peer) = &self.peer {
                 peer.request_sync();
             }
         }
+        self.abort_handshakes(agent);
         let changes_target = |op: &Op| matches!(op, Op::SetTarget { .. } | Op::ClearTarget { .. });
         if let Some(peer) = self
             .peer
@@ -318,6 +328,24 @@ impl KernelPath {
                 .set_timeouts(flow_timeouts(agent.config(), agent.installed()));
         }
         Ok(())
+    }
+
+    /// Ends the calls of `connect()` that wait for a server that is DOWN.
+    pub(super) fn abort_handshakes(&self, agent: &Agent) {
+        // The search costs time for each target, and most balancers steer no socket.
+        let targets = self
+            .socket_resets
+            .has_sockets()
+            .then(|| agent.down_targets());
+        self.socket_resets.set_down(targets.unwrap_or_default());
+    }
+
+    /// Returns a warning if containers may have connections that cannot be reset. Clients of the proxy
+    /// also connect directly while no agent runs.
+    pub(super) fn container_concern(&self, config: &Config) -> Option<Concern> {
+        let is_at_risk = self.lacks_container_access
+            && (config.steers_containers() || self.socket_resets.has_sockets());
+        is_at_risk.then(containers::concern)
     }
 
     async fn attach_egress(&mut self) {

@@ -38,6 +38,7 @@ pub(super) fn read_round(
         },
         // If the counters cannot be read, all targets count until their deadline.
         drained: drained_targets(paths, agent, sessions).unwrap_or_default(),
+        resetting: paths.resetting(agent),
     }
 }
 

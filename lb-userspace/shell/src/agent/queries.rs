@@ -164,6 +164,9 @@ impl MainLoop {
     /// Returns the messages about this host.
     pub(super) fn host_concerns(&self) -> Vec<Concern> {
         let mut concerns = self.paths.concerns();
+        if let Some(kernel) = &self.paths.kernel {
+            concerns.extend(kernel.container_concern(self.engine.config()));
+        }
         concerns.extend(self.web_server.concern());
         concerns.extend(self.haproxy_socket.concern());
         concerns
@@ -224,6 +227,7 @@ impl MainLoop {
                 .chain(ports)
                 .chain(self.missing_source_address())
                 .collect(),
+            resetting: self.paths.resetting(self.engine.agent()),
             busy_sessions: self.sessions.busy(),
             loop_delay: self.loop_delay,
             peers: peers.unwrap_or_default(),

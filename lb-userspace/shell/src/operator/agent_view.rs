@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_api::{
-    ClientFlows, Concern, FlowFilter, FlowStatus, Flows, OverrideStatus, PeerStatus, ResetRequest,
-    ServiceStats, Standing, Stats, Status, TableStats, TargetStats, VerdictStats,
+    ClientFlows, Concern, DrainingTarget, FlowFilter, FlowStatus, Flows, OverrideStatus,
+    PeerStatus, ResetRequest, ServiceStats, Standing, Stats, Status, TableStats, TargetStats,
+    VerdictStats,
 };
 use lb_common::tables::flow::Direction;
 use lb_common::tables::service::ServiceId;
@@ -98,6 +99,8 @@ pub struct AgentView {
     pub pod_problems: BTreeMap<PoolName, String>,
     /// Other messages about this host.
     pub host_concerns: Vec<Concern>,
+    /// See [`Status::resetting`].
+    pub resetting: Vec<DrainingTarget>,
     /// What the servers of draining targets say about their sessions.
     pub busy_sessions: BTreeMap<TargetId, lb_api::BusySessions>,
     /// Delay of the main loop's last tick.
@@ -141,6 +144,9 @@ impl AgentView {
         status.uses_last_valid_file = self.uses_last_valid_file;
         status.host_concerns.clone_from(&self.host_concerns);
         status.host_concerns.extend(self.agent.path_concerns());
+        status.resetting.clone_from(&self.resetting);
+        let failed_resets = self.resetting.iter().filter_map(DrainingTarget::concern);
+        status.host_concerns.extend(failed_resets);
         self.resources
             .paths
             .describe(&mut status, &self.agent.config().limits);

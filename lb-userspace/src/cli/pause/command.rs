@@ -107,6 +107,7 @@ pub(super) fn run_during_pause(
         Err(failure) => {
             let problem = match failure {
                 Failure::DuringPause { problems } => problems.concat(),
+                error @ Failure::NotReset { .. } => error.to_string(),
                 error => format!("cannot wait for the drain: {error}"),
             };
             problems.push(format!("{problem}; the command was not started"));
