@@ -11,7 +11,7 @@ echo "the initramfs runs"
 # The disk has neither udev nor modules. Each module comes after its dependencies. A module without
 # a file is built into the kernel.
 for module in virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci virtio_blk \
-	failover net_failover virtio_net sch_ingress cls_bpf \
+	failover net_failover virtio_net sch_ingress cls_bpf inet_diag tcp_diag \
 	crc32c_generic libcrc32c nfnetlink nf_tables nf_defrag_ipv4 nf_defrag_ipv6 nf_conntrack x_tables \
 	ip_tables nft_compat nft_limit nf_reject_ipv4 ipt_REJECT xt_addrtype xt_conntrack xt_limit xt_multiport \
 	xt_recent xt_tcpudp; do

@@ -29,13 +29,15 @@ exec "$root/usr/bin/qemu-system-GUEST" -L "$root/usr/share/qemu" -L "$root/usr/s
 "#;
 const PREFIX: &str = "linux-image-";
 /// Modules for a lab, for ufw, and for a virtio disk and NIC. They are not built into Debian's kernels.
-const MODULES: [&str; 45] = [
+const MODULES: [&str; 47] = [
     "llc",
     "stp",
     "bridge",
     "veth",
     "sch_ingress",
     "cls_bpf",
+    "inet_diag",
+    "tcp_diag",
     "crc32c_generic",
     "libcrc32c",
     "nfnetlink",
