@@ -2,12 +2,16 @@
 //! kernel, with a virtio NIC, and with clients behind a firewall and a NAT. The commands are read
 //! from the README, and the configuration from the manual.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use lb_tests::balancer::{Status, WRITE_SERVICE};
-use lb_tests::fake::{FakeNode, ReportedRole};
+use lb_tests::fake::{FakeNode, ReportedRole, Server};
 use lb_tests::http::Connection;
 use lb_tests::lab::{Lab, Namespace, Spec, address, ip, join_result};
 use lb_tests::machine::{Machine, VirtualHost};
@@ -15,7 +19,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::Failure;
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::{pause, wait_for};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::debian::{debian_package, package_file};
 use super::released;
@@ -49,14 +53,16 @@ const THIS_VERSION: &str = "/srv/this-version";
 const CONNECTIONS: usize = 20;
 /// Pause between the connections of the load. More load would starve an emulated processor.
 const LOAD_PAUSE: Duration = Duration::from_millis(100);
+const PATRONI_NODES: [usize; 2] = [1, 2];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn the_installed_package_keeps_the_promises_of_the_readme() {
     privileged!();
-    let Some(mut installation) = Installation::start() else {
+    let Some(old_package) = released::built_file(released::LAST, ".deb") else {
         return;
     };
+    let mut installation = Installation::start(Some(old_package));
     installation.step("installing the last release");
     installation.install(LAST_RELEASE);
     let mut sessions = installation.open_sessions();
@@ -94,6 +100,97 @@ fn the_installed_package_keeps_the_promises_of_the_readme() {
     installation.step("done");
 }
 
+/// Only an agent in a machine's first network namespace steers local clients without `cgroup`.
+#[test]
+fn a_local_client_waits_through_a_power_loss_with_the_file_of_lb_init() {
+    privileged!();
+    let installation = Installation::start(None);
+    installation.step("installing");
+    // Of all systems, Patroni has the times that suit an emulated processor best.
+    let leader = Arc::new(AtomicUsize::new(1));
+    let _apis = PATRONI_NODES.map(|id| start_patroni(&installation.lab, id, Arc::clone(&leader)));
+    let first = address::node(1);
+    installation.run(&format!(
+        "dpkg -i {THIS_VERSION}/target/package/*.deb
+         lb init patroni://{first} > /etc/lb/lb.toml
+         systemctl start lb"
+    ));
+    let is_ready = || installation.host.run("lb ready --service write").ok();
+    wait_for(TIMEOUT, is_ready).expect("lb is not ready");
+    let status = installation.run("lb status");
+    assert!(status.contains("cgroup /"), "{status}");
+
+    installation.step("cutting the power");
+    // An emulated shell starts too slowly to connect before a check fails. So it waits for the end of
+    // a connection to the test.
+    let operator = address::client(1);
+    let listener = installation
+        .lab
+        .client()
+        .enter(|| TcpListener::bind((operator, 7000)))
+        .unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let script = format!(
+        r#"bash -c 'read < /dev/tcp/{operator}/7000
+            exec 3<> /dev/tcp/127.0.0.1/5000
+            printf "GET /whoami HTTP/1.0\r\n\r\n" >&3
+            read -d }} answer <&3
+            echo $answer'"#
+    );
+    let answer = thread::scope(|scope| {
+        let client = scope.spawn(|| installation.run(&script));
+        let start_signal = wait_for(TIMEOUT, || listener.accept().ok()).expect("no client");
+        installation.unplug(1);
+        drop(start_signal);
+        let waits = wait_for(TIMEOUT, || {
+            let status: Status =
+                serde_json::from_str(&installation.run("lb status --json")).unwrap();
+            (status.waiting() == 1).then_some(())
+        });
+        assert!(waits.is_some(), "{:?}", client.join());
+        leader.store(2, Ordering::Relaxed);
+        join_result(client.join())
+    });
+    assert!(answer.contains("\"node\":2"), "{answer}");
+    installation.step("done");
+}
+
+/// Starts Patroni's API for node `id`. `leader` is the ID of the leading node, and also the timeline.
+fn start_patroni(lab: &Lab, id: usize, leader: Arc<AtomicUsize>) -> Server {
+    let members = PATRONI_NODES.map(|id| {
+        let (name, host) = (format!("n{id}"), address::node(id));
+        let api_url = format!("http://{host}:8008/patroni");
+        json!({ "name": name, "host": host, "port": 8081, "api_url": api_url })
+    });
+    let server = Server::start(
+        lab.node(id),
+        (address::node(id), 8008),
+        move |mut stream| {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let request: String = lines.take_while(|line| !line.is_empty()).collect();
+            let leader = leader.load(Ordering::Relaxed);
+            let (role, other_path) = match leader == id {
+                true => ("primary", "/replica"),
+                false => ("replica", "/primary"),
+            };
+            let status = if request.contains(other_path) {
+                503
+            } else {
+                200
+            };
+            let body = json!({
+                "role": role,
+                "timeline": leader,
+                "members": members,
+                "database_system_identifier": "1",
+                "patroni": { "scope": "db", "name": format!("n{id}") },
+            });
+            stream.write_all(format!("HTTP/1.0 {status} -\r\n\r\n{body}").as_bytes())
+        },
+    );
+    server.unwrap()
+}
+
 /// A lab with three nodes, and a virtual machine as its balancer.
 struct Installation {
     /// Declared before the lab, so that it is dropped first.
@@ -106,10 +203,9 @@ struct Installation {
 }
 
 impl Installation {
-    /// Boots the virtual machine. Returns `None` if the test must be skipped.
-    fn start() -> Option<Self> {
+    /// Boots the virtual machine, with the package of this version and `old_package`.
+    fn start(old_package: Option<PathBuf>) -> Self {
         let started = Instant::now();
-        let old_package = released::built_file(released::LAST, ".deb")?;
         let machine = Machine::with_oldest_kernel().unwrap();
         let lab = Lab::new(&Spec::for_test(3).without_peer_program()).unwrap();
         let node = |id: usize| {
@@ -130,21 +226,20 @@ impl Installation {
         let apt_settings = write("apt.conf", APT_SETTINGS);
         let mut files = vec![("/etc/apt/apt.conf".to_owned(), apt_settings)];
         let name = debian_package();
-        for (directory, package) in [
-            (LAST_RELEASE, old_package),
-            (THIS_VERSION, package_file(&name)),
-        ] {
+        let mut packages = vec![(THIS_VERSION, package_file(&name))];
+        packages.extend(old_package.map(|package| (LAST_RELEASE, package)));
+        for (directory, package) in packages {
             files.push((format!("{directory}/target/package/{name}"), package));
             files.push((format!("{directory}/lb.toml"), configuration.clone()));
         }
         let host = VirtualHost::boot(&lab, &machine, &package_file("debian-12"), &files).unwrap();
-        Some(Self {
+        Self {
             host,
             nodes,
             lab,
             leader: 1,
             started,
-        })
+        }
     }
 
     fn step(&self, name: &str) {
@@ -358,14 +453,18 @@ impl Installation {
         assert!(!answers.contains(&Err(Failure::Refused)), "{answers:?}");
     }
 
-    /// Unplugs the leader, and waits until it gets no new connections.
-    fn kill(&self, node: usize) {
-        // As after a power failure, the node's kernel cannot close its connections.
+    /// Unplugs a node. As after a power failure, its kernel cannot close its connections.
+    fn unplug(&self, node: usize) {
         ip::batch(
             self.lab.switch().name(),
             &[format!("link set n{node} down")],
         )
         .unwrap();
+    }
+
+    /// Unplugs the leader, and waits until it gets no new connections.
+    fn kill(&self, node: usize) {
+        self.unplug(node);
         let noticed = wait_for(TIMEOUT, || {
             let status: Status = serde_json::from_str(&self.run("lb status --json")).unwrap();
             let mut services = status.services.into_iter();
