@@ -13,7 +13,7 @@ use lb_tests::expected_failure::expect_failure;
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::http::Connection;
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{Cgroup, NIC, Namespace, join_result};
+use lb_tests::lab::{NIC, Namespace, join_result};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
@@ -36,12 +36,16 @@ server = [{ name = "n1", address = "10.87.0.11" },
           { name = "n3", address = "10.87.0.13" }]
 "#;
 
-/// Returns the first configuration below a heading of the page, with the pool.
-fn recipe(heading: &str) -> String {
+/// Returns the first block of TOML below a heading of the page.
+fn block(heading: &str) -> &'static str {
     let (_, section) = PAGE.split_once(&format!("# {heading}\n")).unwrap();
     let (_, block) = section.split_once("```toml\n").unwrap();
-    let (block, _) = block.split_once("```").unwrap();
-    format!("{block}{POOL}")
+    block.split_once("```").unwrap().0
+}
+
+/// Returns the first configuration below a heading of the page, with the pool.
+pub fn recipe(heading: &str) -> String {
+    format!("{}{POOL}", block(heading))
 }
 
 fn start_balancer(cloud: &Cloud, machine: &Machine, toml: &str) -> Balancer {
@@ -140,18 +144,14 @@ fn the_gateway_drops_foreign_sources_and_knows_no_floating_address() {
 
 #[test]
 fn lb_on_the_application_host_follows_the_leader() {
-    privileged!(LocalClients);
-    let cgroup = Cgroup::enter().unwrap();
+    privileged!();
     let cloud = Cloud::new();
     let mut database = Database::start(&cloud);
-    // The root cgroup would include the programs outside of the lab.
     let toml = recipe("On each application host");
-    let (_, rest) = toml.split_once("cgroup = \"/\"").unwrap();
-    let toml = format!("cgroup = {:?}{rest}", cgroup.path());
     let mut balancer = start_balancer(&cloud, &cloud.client, &toml);
     database.wait_until_known(&mut balancer);
 
-    let (client, service) = (&cloud.client.namespace, "192.0.2.10:5432".parse().unwrap());
+    let (client, service) = (&cloud.client.namespace, "127.0.0.1:5000".parse().unwrap());
     let connection = client.enter(|| ServerConnection::connect(any_source(), service));
     assert_eq!(connection.unwrap().server, 1);
     database.check_election(2, &mut balancer, (client, service), || {});
@@ -302,6 +302,52 @@ fn check_moves_of_the_vip(has_source_check: bool) {
 
 mod variants {
     use super::*;
+
+    #[test]
+    fn one_command_pauses_all_application_hosts() {
+        privileged!();
+        let cloud = Cloud::new();
+        let database = Database::start(&cloud);
+        let key = write_key(&cloud.lab, "peers.key", "0123456789abcdef");
+        let peers = block("Pause all hosts").replace("/etc/lb/peers.key", key.to_str().unwrap());
+        // The hosts of the nodes also stand for the application hosts.
+        let toml = recipe("On each application host") + &peers.replace("10.87.0.2", "10.87.0.1");
+        let hosts = cloud.nodes.each_ref();
+        let mut balancers = hosts.map(|host| {
+            ip(&host.namespace, "link add docker0 up type bridge");
+            ip(&host.namespace, "address add 172.17.0.1/16 dev docker0");
+            start_balancer(&cloud, host, &toml)
+        });
+        for balancer in &mut balancers {
+            database.wait_until_known(balancer);
+            wait_for_status(balancer, "the peers", |status| {
+                status.peers.iter().filter(|peer| peer.connected).count() == 2
+            });
+        }
+        let connect = || ServerConnection::connect(any_source(), "127.0.0.1:5000".parse().unwrap());
+        let sessions = hosts.map(|host| host.namespace.enter(connect).unwrap());
+        let status = || balancers[0].lb(&["status"]).unwrap();
+        assert!(
+            wait_until(WAIT_TIMEOUT, || !status().contains("warning")),
+            "{}",
+            status()
+        );
+
+        balancers[0]
+            .lb(&["pause", SERVICE, "--drain", "--wait"])
+            .unwrap();
+        for mut session in sessions {
+            session.ping().unwrap_err();
+        }
+        let waiting = hosts.map(|host| host.namespace.background(connect));
+        for balancer in &mut balancers {
+            wait_for_status(balancer, "a waiting client", |status| status.waiting() == 1);
+        }
+        balancers[0].lb(&["resume", SERVICE]).unwrap();
+        for client in waiting {
+            assert_eq!(join_result(client.join()).unwrap().server, 1);
+        }
+    }
 
     #[test]
     fn lb_serves_behind_a_proxy() {

@@ -1,4 +1,5 @@
 //! Tests of the Debian package, the tarball and the RPM.
 
+mod application_host;
 mod install;
 mod rpm;
