@@ -369,6 +369,8 @@ fn a_condition_for_a_raft_leader_needs_no_word_about_replicas() {
         let role = parse("raft", keys, "").pools["db"].role.clone().unwrap();
         assert_eq!(role.finds_replicas(), finds_replicas, "{keys}");
     }
+    let etcd = parse("etcd", condition, "").pools["db"].role.clone();
+    assert!(etcd.unwrap().finds_replicas());
     // Patroni's replicas would all be DOWN.
     let pool = format!("system = 'patroni'\nserver = 'db1'\n{condition}");
     assert!(Config::parse(&text(&pool, "")).is_err());

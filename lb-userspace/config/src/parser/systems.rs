@@ -125,9 +125,12 @@ impl Systems {
 
 /// Returns true if the system can use followers that pass no test for replicas.
 fn has_optional_replica_path(system: &DeValue<'_>) -> bool {
-    let mut keys = ["pool", "role", "evidence"].into_iter();
-    let evidence = keys.try_fold(system, |table, key| Some(table.get(key)?.get_ref()));
-    evidence.and_then(DeValue::as_str) == Some(Evidence::Raft.word())
+    let text_of = |key| {
+        let mut keys = ["pool", "role", key].into_iter();
+        let value = keys.try_fold(system, |table, key| Some(table.get(key)?.get_ref()));
+        value?.as_str()
+    };
+    text_of("evidence") == Some(Evidence::Raft.word()) && text_of("replica").is_some()
 }
 
 /// Returns true if the pool has a condition for the leader, which excludes a path for replicas, and
