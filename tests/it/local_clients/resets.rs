@@ -13,7 +13,7 @@ const SHORT_DRAIN: &str = "drain_timeout = \"1s\"";
 
 #[test]
 fn a_drain_fails_as_long_as_a_container_keeps_its_connection() {
-    privileged!();
+    privileged!(LocalClients);
     let site = site(Family::V4, SHORT_DRAIN);
     assert!(site.lb_output(&["status"]).contains(WARNING));
     let sessions = site.sessions(WRITE.into());
@@ -52,7 +52,7 @@ fn a_drain_fails_as_long_as_a_container_keeps_its_connection() {
 
 #[test]
 fn a_server_that_is_down_ends_handshakes_and_keeps_sessions() {
-    privileged!();
+    privileged!(LocalClients);
     let site = Site::builder()
         .local_clients_only()
         .start_with(|configuration| {
@@ -72,7 +72,7 @@ fn a_server_that_is_down_ends_handshakes_and_keeps_sessions() {
 
 #[test]
 fn connections_survive_a_stop_that_leaves_the_data_path_until_it_is_detached() {
-    privileged!();
+    privileged!(LocalClients);
     let mut site = Site::builder()
         .local_clients_only()
         .start_with(|it| it.top += "\non_stop = \"leave\"");
@@ -91,7 +91,7 @@ mod variants {
 
     #[test]
     fn steered_connections_follow_the_leader_after_a_change_to_the_proxy() {
-        privileged!();
+        privileged!(LocalClients);
         let mut site = site_as_root(Family::V4, "local_clients = \"connect\"");
         assert!(!site.lb_output(&["status"]).contains(WARNING));
         let mut sessions = site.sessions(WRITE.into());
@@ -116,7 +116,7 @@ mod variants {
 
     #[test]
     fn a_pause_fails_if_another_balancer_cannot_reset_a_connection() {
-        privileged!();
+        privileged!(LocalClients);
         let cgroup = Cgroup::enter().unwrap();
         let lab = Lab::new(&Spec::for_test(1).balancers(2)).unwrap();
         let address = lab.node_address(Family::V4, 1);
