@@ -230,7 +230,22 @@ impl Facts<'_> {
             && self.answering().any(|other| self.cluster(other) == cluster);
         match self.is_lone_rival(index) {
             true => is_recent || self.size(last) > self.size(index),
-            false => is_recent && is_stranger,
+            false => is_recent && is_stranger || self.is_ahead_of_last_cluster(index),
         }
+    }
+
+    /// Returns true if a server of another cluster has made its claim after the latest check of a
+    /// server of the last cluster. That server may have been elected since.
+    fn is_ahead_of_last_cluster(&self, index: usize) -> bool {
+        let cluster = self.record.cluster.as_ref();
+        let claimed = self.present(index).map(|answer| answer.since);
+        let is_outdated = |other: usize| {
+            self.cluster(other) == cluster
+                && !self.servers[other].is_overdue
+                && self
+                    .present(other)
+                    .is_some_and(|it| Some(it.asked) < claimed)
+        };
+        self.cluster(index) != cluster && self.answering().any(is_outdated)
     }
 }
