@@ -164,6 +164,11 @@ impl Agent {
         if works && !is_down && !may_lead {
             causes.extend(self.flaw(id, service, member, index, candidates));
         }
+        // A rival of the leader also has the wrong role, and still has it if it gets the writes.
+        let claims = (member.answer.as_ref()).is_some_and(|it| it.report.role == Role::Leader);
+        if claims && causes.contains(&Cause::Lags) {
+            causes.push(Cause::Unsuited);
+        }
         let lags = causes.contains(&Cause::Lags)
             || situation.down == Some(Cause::Lags) && service.on_down.is_none();
         let moves_idle = service.on_change == ConnectionAction::MoveIdle && situation.reports_work;
