@@ -189,6 +189,17 @@ fn check_comments(site: &Site) {
     site.balancer.lb(&["clear"]).unwrap();
 }
 
+/// The holder of a backup lock works, and a writer that waits for it does not.
+fn check_backup_lock(site: &Site) {
+    site.administer(1, "GRANT RELOAD ON *.* TO app@'10.87.0.%';");
+    let _backup = open(site, site.lab.client(), "FLUSH TABLES WITH READ LOCK;");
+    let mut writer = open(site, site.lab.client(), "");
+    writer.send("DELETE FROM kv;").unwrap();
+    site.balancer.lb(&["drain", "db/n1"]).unwrap();
+    expect_waiting(&site.balancer, "1 with a lock, 1 not known to be idle");
+    site.balancer.lb(&["clear"]).unwrap();
+}
+
 /// `lb check` also finds a problem of a server that is not the first in the file.
 fn check_later_server(site: &mut Site) {
     let file = configuration(site.database.system(), LOGIN, "nat");
@@ -214,6 +225,8 @@ fn check_database(database: Database) {
     }
     if database == Postgresql {
         check_comments(&site);
+    } else {
+        check_backup_lock(&site);
     }
 }
 

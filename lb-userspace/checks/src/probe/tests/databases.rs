@@ -450,6 +450,24 @@ async fn a_server_that_only_passes_the_second_path_is_the_last_resort() {
 }
 
 #[tokio::test]
+async fn any_4xx_status_says_that_the_path_for_replicas_is_absent() {
+    const PAGES: &[Page] = &[
+        ("GET /primary", "503 No", "", ""),
+        ("GET /400", "400 No", "", ""),
+        ("GET /405", "405 No", "", ""),
+        ("GET /503", "503 No", "", ""),
+    ];
+    let address = pages(PAGES, AfterAnswer::Hang).await;
+    for (status, is_absent) in [(400, true), (405, true), (503, false)] {
+        let keys = format!(
+            "check = {{ type = 'http', timeout = '30s' }}\nrole = {{ leader = '/primary', replica = '/{status}' }}"
+        );
+        let report = check_of(address, &keys).run().await;
+        assert_eq!(report.role.unwrap().may_follow, is_absent, "{status}");
+    }
+}
+
+#[tokio::test]
 async fn another_banner_than_the_leaders_says_that_a_server_does_not_lead() {
     let address =
         serve(|mut stream| async move { stream.write_all(b"passive").await.unwrap() }).await;
