@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_config::{
-    AdminState, Config, ListedMembers, MEMBERS_MAX, Member, MemberList, Origin, ServerName,
+    AdminState, Config, ListedMembers, MEMBERS_MAX, Member, MemberList, Origin, PoolName,
+    ServerName,
 };
 
 use crate::action::{Action, Notice, ProblemSource};
-use crate::agent::Pools;
 use crate::event::Role;
 use crate::layers::Discovered;
 use crate::pool::Pool;
@@ -25,10 +25,10 @@ use crate::verdict::{Reason, Usability};
 const MISSING_TIME: Duration = Duration::from_hours(24);
 
 /// Requests the lists for which `discover.interval` has passed. A new leader is asked at once.
-pub(super) fn request_due(
+pub(super) fn request_due<'a>(
     now: Instant,
     config: &Config,
-    pools: &mut Pools,
+    pools: impl IntoIterator<Item = (&'a PoolName, &'a mut Arc<Pool>)>,
     actions: &mut Vec<Action>,
 ) {
     for (name, pool) in pools {

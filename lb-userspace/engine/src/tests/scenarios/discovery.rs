@@ -79,6 +79,16 @@ fn a_leader_is_queried_every_interval_and_a_new_leader_at_once() {
 }
 
 #[test]
+fn the_only_server_is_queried_with_its_first_answer() {
+    let mut config = config_with_discovery();
+    config.pools.get_mut("kv").unwrap().servers.truncate(1);
+    let mut test_agent = TestAgent::new(config);
+    let actions = test_agent.check(1, Leader(Some(1)));
+    assert_eq!(requested_lists(&actions), ["n1"]);
+    assert_eq!(requested_lists(&test_agent.wait(TICK)), [""; 0]);
+}
+
+#[test]
 fn only_a_changed_list_from_the_leader_replaces_the_members() {
     let mut test_agent = TestAgent::with_leader(config_with_discovery());
     test_agent.handle(member_list_event(1, Ok(members(&[3, 2, 1]))));
