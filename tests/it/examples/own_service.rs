@@ -105,7 +105,7 @@ fn increment(service: SocketAddr) -> Result<String> {
 fn pysyncobj_is_followed_through_a_partition_and_a_crash() {
     let program = Program {
         example: "pysyncobj",
-        requirements: &["/usr/lib/python3/dist-packages/pysyncobj"],
+        requirements: &["/usr/lib/python3/dist-packages/pysyncobj/__init__.py"],
         build: |_| Ok(()),
         ask_leader: increment,
         read_path: "/counter",
@@ -129,7 +129,10 @@ mod raft_programs {
     fn hashicorp_raft_is_followed_through_a_partition_and_a_crash() {
         let program = Program {
             example: "hashicorp-raft",
-            requirements: &["go", "/usr/share/gocode/src/github.com/hashicorp/raft"],
+            requirements: &[
+                "go",
+                "/usr/share/gocode/src/github.com/hashicorp/raft/api.go",
+            ],
             build: build_counter,
             ask_leader: increment,
             read_path: "/counter",
