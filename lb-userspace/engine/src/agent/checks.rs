@@ -38,7 +38,7 @@ impl Agent {
             self.undecided.insert(name.clone());
         } else if let Some(report) = pool.record_unchanged_check(now, server, report) {
             actions = self.update_pool(name, |pool| pool.record_check(now, server, report));
-            // If the only server fails before the next tick, nobody can name the others.
+            // If the only server fails before the next tick, the other members are never found.
             if self.pools[name].members.len() == 1 {
                 let pool = self.pools.get_mut(name).map(|pool| (name, pool));
                 super::member_lists::request_due(now, &self.config, pool, &mut actions);

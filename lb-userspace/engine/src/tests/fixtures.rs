@@ -142,6 +142,12 @@ pub fn config(services: &[Service]) -> Config {
     }
 }
 
+/// Sets `max_lag` to 100.
+pub fn limit_lag(config: &mut Config) {
+    let pool = config.pools.get_mut("kv").unwrap();
+    pool.role.as_mut().unwrap().max_lag = Some(100);
+}
+
 /// Returns a configuration with a write service on port 8080 and a read service on port 8081.
 pub fn write_and_read() -> Config {
     config(&[

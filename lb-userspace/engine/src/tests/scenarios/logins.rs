@@ -200,14 +200,6 @@ fn the_status_has_the_advice_of_the_system_and_the_lag_of_a_refused_replica() {
             .try_into()
             .unwrap();
     let mut test = TestAgent::with_leader(config);
-    let messages = |test: &TestAgent| {
-        format!(
-            "{:?}",
-            test.agent
-                .status(test.now)
-                .concerns(&Default::default(), &[], &[])
-        )
-    };
     for _ in 0..4 {
         test.answer(1, Leader(Some(5)), |it| {
             it.role.as_mut().unwrap().position = Some(40_000_000)
@@ -217,9 +209,10 @@ fn the_status_has_the_advice_of_the_system_and_the_lag_of_a_refused_replica() {
         });
     }
     assert!(
-        messages(&test).contains("n2 of kv is DOWN, and 38 MB behind the leader"),
+        test.concerns()
+            .contains("n2 of kv is DOWN, and 38 MB behind the leader"),
         "{}",
-        messages(&test)
+        test.concerns()
     );
     test.check(1, Replica(Some(5)));
     test.now += Duration::from_secs(12);
@@ -227,7 +220,7 @@ fn the_status_has_the_advice_of_the_system_and_the_lag_of_a_refused_replica() {
         "That began 12s ago. The last leader was n1.",
         "the lock in Patroni's store",
     ] {
-        assert!(messages(&test).contains(part), "{}", messages(&test));
+        assert!(test.concerns().contains(part), "{}", test.concerns());
     }
 }
 
@@ -285,12 +278,7 @@ fn without_roles_the_writes_only_leave_hanging_logins_for_working_ones() {
             }
             assert_eq!(test.writer(), Some(writer), "{logins:?}");
         }
-        let concerns = format!(
-            "{:?}",
-            test.agent
-                .status(test.now)
-                .concerns(&Default::default(), &[], &[])
-        );
+        let concerns = test.concerns();
         assert_eq!(
             concerns.contains("lb drain kv/n1"),
             logins[0] == full,

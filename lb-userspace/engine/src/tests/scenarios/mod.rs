@@ -128,6 +128,11 @@ impl TestAgent {
         numbers.collect::<BTreeSet<u8>>().into_iter().collect()
     }
 
+    fn concerns(&self) -> String {
+        let status = self.agent.status(self.now);
+        format!("{:?}", status.concerns(&Default::default(), &[], &[]))
+    }
+
     fn writer(&self) -> Option<u8> {
         let targets = self.targets(WRITE);
         assert!(targets.len() <= 1, "{targets:?}");

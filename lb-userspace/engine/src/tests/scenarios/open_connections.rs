@@ -181,17 +181,6 @@ const OVER_LIMIT: Fault = (Replica(Some(5)), |it| {
     it.role.as_mut().unwrap().lag = Some(999)
 });
 
-fn limit_lag(config: &mut Config) {
-    config
-        .pools
-        .get_mut("kv")
-        .unwrap()
-        .role
-        .as_mut()
-        .unwrap()
-        .max_lag = Some(100);
-}
-
 #[test]
 fn a_long_drain_keeps_no_readers_on_a_lagging_replica() {
     for (fault, second) in [

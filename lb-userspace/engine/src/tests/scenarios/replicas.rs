@@ -20,14 +20,7 @@ impl TestAgent {
 #[test]
 fn the_lag_is_the_distance_to_the_position_of_the_last_leader() {
     let mut config = write_and_read();
-    config
-        .pools
-        .get_mut("kv")
-        .unwrap()
-        .role
-        .as_mut()
-        .unwrap()
-        .max_lag = Some(100);
+    limit_lag(&mut config);
     let mut test_agent = TestAgent::with_leader(config);
     let at = |position| move |role: &mut RoleReport| role.position = Some(position);
     test_agent.report(1, Leader(Some(5)), at(1000));
@@ -128,12 +121,7 @@ fn the_status_warns_about_a_replica_that_stays_disconnected() {
             });
         }
         assert_eq!(test.targets(READ), [3]);
-        let concerns = format!(
-            "{:?}",
-            test.agent
-                .status(test.now)
-                .concerns(&Default::default(), &[], &[])
-        );
+        let concerns = test.concerns();
         assert_eq!(
             concerns.contains("No data from the leader reaches n2"),
             warns,
