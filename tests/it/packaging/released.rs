@@ -19,7 +19,7 @@ use crate::forwarding::idle_ends;
 use crate::pair::hosts::{HOSTS, Hosts, Session};
 
 /// The commit of the last release.
-pub const LAST: &str = "b3d5f108";
+pub const LAST: &str = "3a2c6c33";
 /// The commit of release 0.1.0.
 pub const FIRST: &str = "27bc59c4";
 /// Number of copies of a real connection in the tables.
@@ -150,6 +150,11 @@ mod old_upgrades {
     #[test]
     fn an_upgrade_from_51cf901e_loses_no_connection_and_refuses_none() {
         upgrade_from("51cf901e");
+    }
+
+    #[test]
+    fn an_upgrade_from_b3d5f108_loses_no_connection_and_refuses_none() {
+        upgrade_from("b3d5f108");
     }
 
     /// The flows of this release have no acknowledgment numbers, and its IPv6 table has no room for them.
