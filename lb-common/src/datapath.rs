@@ -104,8 +104,11 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
     let (entry, target) = match established {
         Some((entry, target)) if !entry.get().needs_policy(eth.return_hop(0)) => (entry, target),
         _ if tables.is_own_mac(eth.destination) => return FastPath::NeedsPolicy,
-        // The frame is for another machine, and the kernel will ignore it. Such a frame only
-        // arrives if the switch floods it and the NIC is in promiscuous mode.
+        // The host may just have got the VIP, and would then answer with a RST.
+        _ if tables.is_virtual_mac(eth.destination) => {
+            return FastPath::NotForwarded(Reason::NotDelivered);
+        }
+        // The frame is for another machine: the kernel ignores it, or a bridge forwards it.
         _ => return FastPath::NotForwarded(Reason::NotOurs),
     };
     if exceeded_mtu(tables, || entry.get(), &target, length).is_some() {

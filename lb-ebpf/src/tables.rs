@@ -17,7 +17,7 @@ use lb_common::policy::steer::PacketContext;
 use lb_common::tables::event::Urgency;
 use lb_common::tables::filter::{AddressFilter, FilterBit};
 use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion};
-use lb_common::tables::layout::{MACS_KNOWN, Pod};
+use lb_common::tables::layout::{MACS_KNOWN, MACS_VIRTUAL, Pod};
 use lb_common::tables::limit::SourceState;
 use lb_common::tables::link::LinkMtu;
 use lb_common::tables::log::{ConnectionRecord, EndKind, LogSampling};
@@ -258,6 +258,11 @@ impl SharedTables for Maps {
         (key != 0 && read(variables::cached_mac(key)) == key)
             || MACS.get_ptr(key).is_some()
             || MACS.get_ptr(MACS_KNOWN).is_none()
+    }
+
+    #[inline(always)]
+    fn is_virtual_mac(&self, mac: Mac) -> bool {
+        MACS.get_ptr(mac.key() | MACS_VIRTUAL).is_some()
     }
 
     #[inline(always)]

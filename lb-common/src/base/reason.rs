@@ -158,7 +158,8 @@ reasons! {
     HeaderPending = Drop, "header_pending";
     /// Packet of an unknown connection, passed to another balancer that may know it.
     Relayed = Transmit, "relayed";
-    /// Packet from another balancer that belongs to no connection, and cannot go further.
+    /// Packet from another balancer that belongs to no connection, and cannot go further; or packet
+    /// for the virtual MAC address of a standby.
     NotDelivered = Drop, "not_delivered";
     /// SYN that the host has not accepted, because of its firewall or its reverse path filter.
     Firewall = Drop, "firewall";

@@ -217,5 +217,8 @@ pub const MACS_CAPACITY: u32 = 1024;
 /// addresses of this host.
 pub const MACS_KNOWN: u64 = u64::MAX;
 
+/// The bit in a key of MACS that marks the Ethernet address of a macvlan.
+pub const MACS_VIRTUAL: u64 = 1 << 48;
+
 /// Version of the map layout. Maps that were pinned with another version are not adopted.
 pub const MAPS_VERSION: u32 = 5;

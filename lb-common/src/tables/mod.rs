@@ -113,6 +113,12 @@ pub trait SharedTables: SharedSelection {
         true
     }
 
+    /// Returns true if a macvlan of this host has this Ethernet address, as for VRRP. It only becomes
+    /// the host's own when the macvlan gets an IP address.
+    fn is_virtual_mac(&self, _mac: Mac) -> bool {
+        false
+    }
+
     /// Returns the MTUs of a NIC, from LINK_MTUS.
     fn link_mtu(&self, _ifindex: u32) -> LinkMtu {
         LinkMtu::default()

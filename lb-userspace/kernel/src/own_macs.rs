@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 
 use aya::Ebpf;
 use aya::maps::{HashMap, MapData, MapError};
-use lb_common::tables::layout::{MACS_CAPACITY, MACS_KNOWN};
+use lb_common::tables::layout::{MACS_CAPACITY, MACS_KNOWN, MACS_VIRTUAL};
 use lb_common::tables::variables::{Variables, cached_mac};
-use lb_common::wire::addr::Mac;
 use lb_host::network::interface::Interface;
-use lb_host::network::next_hops::current_own_macs;
+use lb_host::network::next_hops::{HostMacs, current_own_macs};
 use tracing::warn;
 
 use crate::load::{Datapath, OpenError};
@@ -33,8 +32,9 @@ pub async fn store_before_attach(ebpf: &mut Ebpf, interfaces: &[Interface]) {
 }
 
 /// Returns the keys of MACS for these addresses.
-fn keys_of(macs: &BTreeSet<Mac>) -> BTreeSet<u64> {
-    let mut keys: BTreeSet<u64> = macs.iter().map(|mac| mac.key()).collect();
+fn keys_of(macs: &HostMacs) -> BTreeSet<u64> {
+    let mut keys: BTreeSet<u64> = macs.own.iter().map(|mac| mac.key()).collect();
+    keys.extend(macs.macvlans.iter().map(|mac| mac.key() | MACS_VIRTUAL));
     // If the addresses do not fit into MACS, leave it empty. Without the key `MACS_KNOWN`, the
     // kernel program accepts all frames.
     match keys.len() < MACS_CAPACITY as usize {
@@ -66,7 +66,7 @@ impl OwnMacs {
     }
 
     /// Replaces the addresses. An error is only logged.
-    pub fn update(&mut self, macs: &BTreeSet<Mac>) {
+    pub fn update(&mut self, macs: &HostMacs) {
         if let Err(error) = self.replace(keys_of(macs)) {
             warn!(%error, "cannot store the Ethernet addresses of this host");
         }
@@ -85,7 +85,7 @@ impl OwnMacs {
         }
         // If several keys have the same index in the cache, the last key is cached. The kernel
         // program finds the other keys in MACS.
-        for key in keys.range(..MACS_KNOWN) {
+        for key in keys.range(..MACS_VIRTUAL) {
             self.cache.set(cached_mac(*key), *key)?;
         }
         self.keys = keys;

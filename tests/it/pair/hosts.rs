@@ -223,7 +223,19 @@ impl Session {
 
     #[track_caller]
     pub fn assert_works(&mut self) {
-        let answer = ask(&mut self.stream, "ping\n");
+        self.send_ping();
+        self.expect_ping();
+    }
+
+    #[track_caller]
+    pub fn send_ping(&self) {
+        let sent = self.stream.get_ref().write_all(b"ping\n");
+        assert!(sent.is_ok(), "{sent:?}: {self:?}");
+    }
+
+    #[track_caller]
+    pub fn expect_ping(&mut self) {
+        let answer = ask(&mut self.stream, "");
         assert_eq!(answer.as_deref().ok(), Some("ping"), "{answer:?}: {self:?}");
     }
 

@@ -3,6 +3,7 @@
 mod commands;
 mod database_hosts;
 mod endurance;
+mod handover;
 pub mod hosts;
 mod partial_failures;
 pub mod replication;

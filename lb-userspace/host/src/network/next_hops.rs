@@ -32,6 +32,7 @@ use lb_engine::{Event, NextHop};
 pub use link::{LinkState, explain_down, read_link, virtual_link_kinds};
 pub use moves::{Move, NeighbourMove};
 use neighbour_table::{Neighbour, NeighbourKey, read_neighbours, request_resolution};
+pub use own_macs::HostMacs;
 use route::Route;
 pub use route::{ClientRoute, is_routable, route_to_client};
 use rtnetlink::{Handle, MulticastGroup, new_connection};
@@ -101,7 +102,7 @@ impl WatchedAddresses {
 }
 
 /// Receives the Ethernet addresses of this host when they change.
-pub type OwnMacsHandler = Box<dyn FnMut(&BTreeSet<Mac>) + Send + Sync>;
+pub type OwnMacsHandler = Box<dyn FnMut(&HostMacs) + Send + Sync>;
 
 /// The functions that are called when the network changes.
 pub struct Callbacks {
@@ -129,7 +130,7 @@ pub struct NextHopWatcher {
     /// Neighbours with a new MAC address since the last refresh: the old and the new one.
     moved: Vec<(NeighbourKey, Mac, Mac)>,
     /// The Ethernet addresses at which this host receives frames.
-    own_macs: BTreeSet<Mac>,
+    own_macs: HostMacs,
     /// True if routes, addresses or links have changed since the last refresh.
     has_routing_changed: bool,
     callbacks: Callbacks,
@@ -153,7 +154,7 @@ pub fn connect() -> io::Result<Handle> {
 }
 
 /// Returns the Ethernet addresses at which this host receives frames.
-pub async fn current_own_macs(interfaces: &[Interface]) -> Result<BTreeSet<Mac>, String> {
+pub async fn current_own_macs(interfaces: &[Interface]) -> Result<HostMacs, String> {
     let handle = connect().map_err(|error| format!("netlink: {error}"))?;
     with_timeout(own_macs::read_own_macs(&handle, interfaces)).await
 }
@@ -204,7 +205,7 @@ impl NextHopWatcher {
             neighbours: BTreeMap::new(),
             last_macs: BTreeMap::new(),
             moved: Vec::new(),
-            own_macs: BTreeSet::new(),
+            own_macs: HostMacs::default(),
             has_routing_changed: true,
             callbacks,
             routes: BTreeMap::new(),

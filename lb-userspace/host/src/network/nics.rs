@@ -38,6 +38,8 @@ pub struct Nic {
     pub is_loopback: bool,
     /// True if the NIC has Ethernet frames.
     pub is_ethernet: bool,
+    /// True for a macvlan, such as the interface with the virtual MAC address of VRRP.
+    pub is_macvlan: bool,
     /// The Ethernet address, or zeros.
     pub mac: Mac,
     /// The MTU in bytes.
@@ -103,7 +105,7 @@ impl Nics {
         nics.map_err(io::Error::other)
     }
 
-    async fn request(handle: &Handle) -> Result<Self, rtnetlink::Error> {
+    pub(super) async fn request(handle: &Handle) -> Result<Self, rtnetlink::Error> {
         let mut nics = BTreeMap::new();
         let mut ports = Vec::new();
         let mut links = std::pin::pin!(handle.link().get().execute());
@@ -183,7 +185,10 @@ fn parse_link(link: LinkMessage) -> (Nic, Option<u32>) {
             LinkAttribute::Mtu(mtu) => nic.mtu = mtu,
             LinkAttribute::Controller(index) => controller = Some(index),
             LinkAttribute::Link(index) => parent = Some(index),
-            LinkAttribute::LinkInfo(infos) => is_stacked = infos.iter().any(shares_frames),
+            LinkAttribute::LinkInfo(infos) => {
+                is_stacked = infos.iter().any(shares_frames);
+                nic.is_macvlan = infos.contains(&LinkInfo::Kind(InfoKind::MacVlan));
+            }
             // The parent is in another namespace, where NICs have their own indexes.
             LinkAttribute::LinkNetNsId(_) => is_foreign = true,
             _ => {}
