@@ -133,18 +133,22 @@ pub async fn predict_hook_concern(config: &Config, nics: &Nics) -> Option<Concer
     })
 }
 
-/// Returns a warning if the servers would have to answer to a VIP in another network of this host.
+/// Returns a warning if the servers would have to answer to a VIP in another network.
 pub async fn predict_source_concern(config: &Config, nics: &Nics) -> Option<Concern> {
+    let balancers = config
+        .peers
+        .as_ref()
+        .map_or(&[][..], |peers| &peers.balancers);
     let services = config.services.values().filter(|it| it.mode == Mode::Nat);
     for (service, vip) in services.filter_map(|it| Some((it, it.vip()?))) {
         let servers = config.pools.get(&service.pool)?.servers.iter();
         let servers = Vec::from_iter(servers.map(|server| server.address.ip()));
         if config.snat.addresses.contains(&vip)
-            && default_interfaces::are_apart(vip, &servers, nics).await
+            && default_interfaces::are_apart(vip, &servers, balancers, nics).await
         {
             return Some(Concern {
                 urgency: Urgency::Soon,
-                what: format!("The servers of {} must answer to {vip}, but are behind another interface.", service.name),
+                what: format!("The servers of {} must answer to {vip}, but are in another network.", service.name),
                 mend: "Unless they have a route to it, set `snat.address` to a free address in their network, \
                        and run `lb init --keepalived` again; or set `mode = \"proxy\"`.".to_owned(),
             });

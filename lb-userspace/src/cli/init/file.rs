@@ -491,8 +491,9 @@ impl fmt::Display for ConfigText {
         };
         let path = match self.reach {
             Reach::Ethernet if self.peers.as_ref().is_some_and(|peers| peers.is_vip_apart) => {
-                "# The servers are in another network than the VIP, and may have no route to it. For the kernel\n\
-                 # path, remove this key, and set snat.address to a free address in their network.\n\
+                "# The servers are in another network than the VIP, and may have no route to it. The proxy's\n\
+                 # connections end when the VIP moves. To keep them, remove this key, set snat.address to a free\n\
+                 # address in the servers' network, and name the NICs of both networks in `interface`.\n\
                  mode = \"proxy\"\n"
             }
             Reach::Ethernet => {

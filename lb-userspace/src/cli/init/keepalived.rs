@@ -19,6 +19,8 @@ pub(super) struct KeepalivedText {
     interface: String,
     /// The VIPs and source addresses, each with its NIC.
     addresses: Vec<(IpAddr, String)>,
+    /// Those that are in no network of this balancer, so that their NIC is a guess.
+    unplaced: Vec<IpAddr>,
 }
 
 impl KeepalivedText {
@@ -72,15 +74,20 @@ impl KeepalivedText {
                 );
             }
         };
+        let mut unplaced = Vec::new();
         let addresses = addresses.into_iter().map(|address| {
             // The active balancer has the address itself, which says nothing about its network.
             let is_in_network =
                 |network: &IpNet| network.contains(&address) && network.addr() != address;
             let nic = own_nic.and_then(|_| find_nic(nics, is_in_network));
+            if own_nic.is_some() && nic.is_none() {
+                unplaced.push(address);
+            }
             (address, nic.unwrap_or(&interface).clone())
         });
         Ok(Self {
             addresses: addresses.collect(),
+            unplaced,
             balancers,
             interface,
         })
@@ -89,12 +96,20 @@ impl KeepalivedText {
     /// Returns what the operator has to do with the file.
     pub fn next_steps(&self) -> String {
         let (first, interface, port) = (self.balancers[0], &self.interface, Peers::PORT);
+        let doubts = self.unplaced.iter().map(|address| {
+            format!(
+                "No interface is in the network of {address}. Unless {interface} is right for it, \
+                 write its interface and the length of its prefix into the file.\n"
+            )
+        });
+        let doubts: String = doubts.collect();
         format!(
             "Copy the file to each balancer, and start keepalived with `-i` and that balancer's \
              address.\nOn {first}, with Debian or Ubuntu:\n\n    \
              echo 'DAEMON_ARGS=\"-i {first}\"' >> /etc/default/keepalived\n    \
              systemctl restart keepalived\n\
              \nThe file expects the interface {interface} on each balancer.\n\
+             {doubts}\
              Firewalls must allow VRRP (IP protocol 112) and TCP port {port} between the balancers."
         )
     }
@@ -223,7 +238,8 @@ mod tests {
             (index, nic)
         });
         let config = Config::parse(toml).unwrap();
-        KeepalivedText::of(&config, &Nics(nics.collect())).map(|text| text.to_string())
+        KeepalivedText::of(&config, &Nics(nics.collect()))
+            .map(|text| format!("{text}{}", text.next_steps()))
     }
 
     #[test]
@@ -233,6 +249,16 @@ mod tests {
         assert!(text.contains("    interface ens1\n"), "{text}");
         let addresses = "{\n        10.0.0.100/32 dev ens1\n        10.0.1.100/32 dev ens0\n    }";
         assert!(text.contains(addresses), "{text}");
+        assert!(!text.contains("No interface"), "{text}");
+    }
+
+    #[test]
+    fn a_guess_of_the_nic_is_reported() {
+        let text = text(&FILE.replace("10.0.0.100", "192.0.2.100"), &["10.0.0.1/24"]).unwrap();
+        assert!(
+            text.contains("No interface is in the network of 192.0.2.100"),
+            "{text}"
+        );
     }
 
     #[test]

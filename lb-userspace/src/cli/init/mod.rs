@@ -87,7 +87,8 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
         && let Ok(nics) = runtime.block_on(Nics::read())
     {
         let servers = Vec::from_iter(cluster.addresses.iter().flatten().copied());
-        layout.is_vip_apart = runtime.block_on(are_apart(layout.vip, &servers, &nics));
+        let is_apart = are_apart(layout.vip, &servers, &layout.balancers, &nics);
+        layout.is_vip_apart = runtime.block_on(is_apart);
     }
     let mut report = cluster.findings.clone();
     if cluster.needs_login {

@@ -54,7 +54,7 @@ pub(super) struct PeerLayout {
     pub balancers: Vec<IpAddr>,
     /// True if a server runs on the host of a balancer.
     pub shares_hosts: bool,
-    /// True if this host reaches a server through another NIC than the VIP.
+    /// True if the VIP is in another network than the NIC that leads to a server.
     pub is_vip_apart: bool,
 }
 
