@@ -205,11 +205,34 @@ fn playbook_installs_a_cluster_that_survives_an_upgrade_and_a_second_run_changes
     upgrade_under_load(&lab, &hosts);
     run_playbook(&lab, &hosts, "{}");
     assert_eq!(run_playbook(&lab, &hosts, "{}"), [0; 3]);
+    assert_eq!(hosts.each_ref().map(delivers_directly), [true; 3]);
     keep_vip_during_overload(&hosts);
 
     // A new VIP changes lb.toml and keepalived.conf, and each file notifies one handler.
     assert_eq!(run_playbook(&lab, &hosts, "lb_vip=10.87.0.101"), [4; 3]);
     expect_writes(&lab, &hosts, [10, 87, 0, 101]);
+
+    // A new installation has no file yet.
+    for host in &hosts {
+        host.run(&["rm", "/etc/lb/lb.toml"]);
+    }
+    run_playbook(&lab, &hosts, "lb_vip=10.87.0.101");
+    assert_eq!(hosts.each_ref().map(delivers_directly), [false; 3]);
+    let write = || {
+        psql(
+            ([10, 87, 0, 101], 5000).into(),
+            &["insert into t default values"],
+        )
+    };
+    assert!(wait_until(START_TIMEOUT, || lab
+        .client()
+        .enter(write)
+        .is_ok()));
+}
+
+fn delivers_directly(host: &Debian) -> bool {
+    let settings = host.run(&["lb", "check", "--offline", "--print"]);
+    settings.contains("delivery = \"direct\"")
 }
 
 mod tools {

@@ -403,11 +403,13 @@ fn write_peers(out: &mut fmt::Formatter<'_>, peers: &PeerLayout) -> fmt::Result 
          balancers = {balancers}\n\
          key_file = \"{KEY_FILE}\""
     )?;
-    if peers.shares_hosts {
+    if peers.shares_hosts && !peers.is_vip_apart {
         writeln!(
             out,
-            "# A server on a balancer's host sees the client's own address.\n\
-             delivery = \"direct\""
+            "# The servers must allow the VIP as a client. With the next key, they see the client's own address.\n\
+             # It needs hosts on one link that may send from foreign addresses, and no stateful firewall between\n\
+             # them, such as that of a hypervisor or a cloud.\n\
+             # delivery = \"direct\""
         )?;
     }
     writeln!(out)
@@ -528,7 +530,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_balancers_on_the_hosts_of_servers_get_direct_delivery() {
+    fn direct_delivery_is_only_a_comment_for_balancers_on_the_hosts_of_servers() {
         for (shares_hosts, delivery) in [(true, Delivery::Direct), (false, Delivery::Nat)] {
             let server = Endpoint::parse("[fd00::11]:5432", None).unwrap();
             let balancers = ["fd00::11", "fd00::12"].map(|own| own.parse().unwrap());
@@ -556,8 +558,11 @@ mod tests {
             let peers = config.peers.unwrap();
             assert_eq!(
                 (&peers.balancers[..], peers.delivery),
-                (&balancers[..], delivery)
+                (&balancers[..], Delivery::Nat)
             );
+            let uncommented = text.to_string().replace("# delivery", "delivery");
+            let peers = Config::parse(&uncommented).unwrap().peers.unwrap();
+            assert_eq!(peers.delivery, delivery);
             for (name, listen) in [("write", "[fd00::100]:5000"), ("read", "[fd00::100]:5001")] {
                 let service = &config.services[name];
                 assert_eq!(service.listen.to_string(), listen);

@@ -126,9 +126,18 @@ impl PeerLayout {
     /// Returns what the operator has to do after writing the configuration.
     pub fn next_steps(&self) -> String {
         let (vip, count) = (self.vip, self.balancers.len());
-        let sources = match self.shares_hosts {
-            true => format!("from the clients' own addresses, from the balancers and from {vip}"),
-            false => format!("from the balancers and from {vip}"),
+        let sources = if self.is_vip_apart {
+            format!(
+                "from the balancers.\n{vip} is in another network, so the proxy serves the clients, \
+                 and their connections end when it moves.\nA comment in the file says how to keep them"
+            )
+        } else if self.shares_hosts {
+            format!(
+                "from the VIP {vip}, from the balancers and from the clients:\nonly the server on \
+                 the host with the VIP sees the clients' own addresses"
+            )
+        } else {
+            format!("from the balancers and from {vip}")
         };
         format!(
             "\nThe servers must accept connections {sources}.\n\
@@ -164,14 +173,14 @@ mod tests {
     }
 
     #[test]
-    fn delivery_is_direct_if_a_balancer_shares_a_host_with_a_server() {
-        for (peers, is_direct) in [
+    fn one_balancer_on_the_host_of_a_server_is_enough_to_share_hosts() {
+        for (peers, is_shared) in [
             ("servers", true),
             ("10.0.0.1,10.0.0.12", true),
             ("10.0.0.1,10.0.0.2", false),
         ] {
             let layout = layout(peers, "10.0.0.100", SERVERS).unwrap();
-            assert_eq!(layout.shares_hosts, is_direct, "{peers}");
+            assert_eq!(layout.shares_hosts, is_shared, "{peers}");
         }
     }
 

@@ -46,8 +46,8 @@ impl Client {
         }
     }
 
-    /// Opens a session. Fails unless the server sees the client's own address, and unless a session
-    /// for writes reaches a primary.
+    /// Opens a session. Fails unless the server sees the client's own address or the VIP, and unless a
+    /// session for writes reaches a primary.
     pub fn connect(self, hosts: &Hosts, service: Service) -> Result<Session, String> {
         let open = || Session::open((address::VIP, service as u16).into());
         let session = match self {
@@ -55,9 +55,13 @@ impl Client {
             Self::BehindNat => hosts.lab.nat_client().enter(open),
             Self::OnHost(id) => hosts.cgroups[id - 1].enter(|| hosts.lab.node(id).enter(open)),
         };
+        let is_expected = |seen: IpAddr| match self {
+            Self::OnHost(_) => seen == self.address(),
+            Self::Remote | Self::BehindNat => seen == self.address() || seen == address::VIP,
+        };
         let problem = match session {
             Err(error) => error.to_string(),
-            Ok(session) if session.seen_client.ip() != self.address() => {
+            Ok(session) if !is_expected(session.seen_client.ip()) => {
                 format!("{} sees {}", session.server, session.seen_client)
             }
             Ok(session) if service == Service::Write && session.is_replica => {
@@ -125,8 +129,8 @@ pub fn add_missing_sessions(hosts: &Hosts, leader: usize, sessions: &mut Vec<Hel
 }
 
 impl HeldSession {
-    /// Returns the client's address and port, unless the client bypasses the active balancer.
-    pub fn forwarded_client(&self) -> Option<SocketAddr> {
+    /// Returns the source that the server sees, unless the client bypasses the active balancer.
+    pub fn forwarded_source(&self) -> Option<SocketAddr> {
         let is_steered = matches!(self.client, Client::OnHost(_));
         (!is_steered).then_some(self.session.seen_client)
     }

@@ -54,10 +54,10 @@ fn wait_for_replication(hosts: &Hosts, sessions: &[HeldSession]) {
         hosts.wait_for(&format!("all sessions on n{id}"), || {
             let flows = hosts.balancer(id).lb(&["flows", "--json", "--limit=1000"]);
             let Flows { flows, .. } = serde_json::from_str(&flows.ok()?).unwrap();
-            let mut clients = sessions.iter().filter_map(HeldSession::forwarded_client);
-            let is_known = |client: String| flows.iter().any(|flow| flow.client == client);
-            clients
-                .all(|client| is_known(client.to_string()))
+            let mut sources = sessions.iter().filter_map(HeldSession::forwarded_source);
+            let is_known = |source: String| flows.iter().any(|flow| flow.snat == source);
+            sources
+                .all(|source| is_known(source.to_string()))
                 .then_some(())
         });
     }

@@ -27,6 +27,10 @@ argument_specs:
       lb_address:
         description: The address of this host in `lb_balancers`.
         type: str
+      lb_delivery:
+        description: The key `peers.delivery`. By default, that of the installed file, or else `nat`.
+        type: str
+        choices: [nat, direct]
       lb_template:
         description: The template of lb.toml.
         type: str

@@ -28,6 +28,14 @@
   diff: false
   notify: Restart lb
 
+# pg_hba.conf may rely on the addresses that the servers see, so an installation keeps its setting.
+- name: Look for direct delivery in the installed lb.toml
+  ansible.builtin.find:
+    paths: /etc/lb
+    patterns: lb.toml
+    contains: ^\s*delivery\s*=\s*["']direct
+  register: lb_direct_search
+
 - name: Write lb.toml
   ansible.builtin.template:
     src: "{{ lb_template }}"
