@@ -135,6 +135,9 @@ pub struct Status {
     /// Connections in the proxy, including those that wait. They end if this host or the agent fails.
     #[serde(default)]
     pub proxied: u64,
+    /// With `[peers]`: those of them that end if the VIPs move.
+    #[serde(default)]
+    pub proxied_at_vips: u64,
     /// Messages for the operator, the most urgent first.
     #[serde(default)]
     pub concerns: Vec<Concern>,

@@ -57,10 +57,12 @@ pub enum Failure {
         reason: String,
     },
     /// `lb handover`: connections would be lost.
-    #[error("not handed over: {reason}")]
+    #[error("not handed over: {reason}; {advice}")]
     NotHandedOver {
         /// The reason.
         reason: String,
+        /// How the operator can proceed.
+        advice: &'static str,
     },
     /// `lb pause` with a command: the service has resumed, but the command has failed, or the
     /// service has no server.

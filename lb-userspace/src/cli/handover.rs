@@ -3,6 +3,7 @@
 //! Another program decides which balancer gets the VIPs, so each balancer that may get them must have
 //! all connections.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::Path;
 use std::thread;
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use lb_api::{
     Grade, PauseRequest, PauseResponse, PeerStatus, ResumeRequest, Status, path, printable,
 };
-use lb_config::ServiceName;
+use lb_config::{Mode, ServiceName};
 use serde_json::json;
 
 use super::change::parse_duration;
@@ -23,6 +24,12 @@ const HANDSHAKE_TIME: Duration = Duration::from_millis(500);
 const REPLICATION_TIME: Duration = Duration::from_secs(5);
 /// Time between two requests for the state of the replication.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The advice if connections would be lost.
+const ACCEPT_LOSS: &str = "to switch anyway, move the VIPs without this command, for example by \
+                           stopping keepalived: these clients must then connect again";
+/// The advice if another balancer has a problem.
+const CHECK_PEER: &str = "run `lb status` there, and try again when it is ready";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
@@ -37,15 +44,21 @@ pub(super) struct Arguments {
 struct Successors {
     /// The balancers that may get the VIPs. Never empty.
     peers: Vec<PeerStatus>,
-    /// Sentences about the other balancers, and about pauses that would end with the switch.
+    /// Sentences about the other balancers, and about what would end with the switch.
     warnings: Vec<String>,
+    /// The connections that no balancer can continue.
+    proxied: u64,
+    /// False if the proxy serves all services.
+    has_kernel_path: bool,
 }
 
 pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
     let Connection { socket, json } = &arguments.connection;
     let prepared = prepare(socket, arguments.timeout);
     let (peers, warnings) = match &prepared {
-        Ok(Successors { peers, warnings }) => (&peers[..], &warnings[..]),
+        Ok(Successors {
+            peers, warnings, ..
+        }) => (&peers[..], &warnings[..]),
         Err(_) => Default::default(),
     };
     let addresses: Vec<String> = peers.iter().map(|peer| peer.address.to_string()).collect();
@@ -64,13 +77,16 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
         }
         print_json(&answer, out)?;
     } else if let Some(peer) = peers.first() {
-        writeln!(
-            out,
-            "{} connections continue on {}; new ones wait for {}, or until the VIPs have moved",
-            peer.connections,
-            addresses.join(" or "),
-            humantime::format_duration(arguments.timeout)
-        )?;
+        let (count, places) = (peer.connections, addresses.join(" or "));
+        write!(out, "{count} connections continue on {places}")?;
+        if prepared.as_ref().is_ok_and(|found| found.has_kernel_path) {
+            let timeout = humantime::format_duration(arguments.timeout);
+            write!(
+                out,
+                "; new ones wait for {timeout}, or until the VIPs have moved"
+            )?;
+        }
+        writeln!(out)?;
         for warning in warnings {
             writeln!(out, "warning: {warning}")?;
         }
@@ -82,13 +98,13 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
 /// Returns the reason of a failure without the name of the command.
 fn reason(failure: &Failure) -> String {
     match failure {
-        Failure::NotHandedOver { reason } => reason.clone(),
+        Failure::NotHandedOver { reason, .. } => reason.clone(),
         other => other.to_string(),
     }
 }
 
-/// Pauses all services until the other balancers have all connections. If this fails, all services
-/// that were paused here resume.
+/// Pauses the kernel path until the other balancers have all connections. If this fails, all
+/// services that were paused here resume.
 fn prepare(socket: &Path, timeout: Duration) -> Result<Successors, Failure> {
     let status: Status = client::fetch(socket, path::STATUS)?;
     let before = Successors::find(&status)?;
@@ -98,6 +114,7 @@ fn prepare(socket: &Path, timeout: Duration) -> Result<Successors, Failure> {
         .and_then(|()| wait_until_replicated(socket));
     if let Ok(successors) = &mut prepared {
         successors.warnings.extend(before.lost_pauses(&status));
+        successors.warnings.extend(proxy_warning(&status));
     } else {
         let local = status.standing.is_some();
         for service in paused {
@@ -110,7 +127,20 @@ fn prepare(socket: &Path, timeout: Duration) -> Result<Successors, Failure> {
     prepared
 }
 
-/// Pauses all services that are not paused yet, and adds them to `paused`.
+/// Returns a warning if the proxy goes on accepting clients.
+fn proxy_warning(status: &Status) -> Option<String> {
+    let services = status.services.iter();
+    let proxied = services.filter(|service| service.mode == Mode::Proxy);
+    let reachable = proxied.filter(|service| !service.listen.ip().is_loopback());
+    let names = reachable.map(|service| service.name.without_address().to_string());
+    let names = Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", ");
+    (!names.is_empty()).then(|| {
+        format!("the proxy goes on serving {names}; connections that are open when the VIPs move are reset")
+    })
+}
+
+/// Pauses the services of the kernel path that are not paused yet, and adds them to `paused`. A
+/// client that waits in the proxy is already connected to this host, and cannot follow the VIP.
 fn pause_services(
     socket: &Path,
     status: &Status,
@@ -118,7 +148,8 @@ fn pause_services(
     paused: &mut Vec<ServiceName>,
 ) -> Result<(), Failure> {
     for service in &status.services {
-        if service.resumes_in_ms.is_some() || paused.contains(&service.name) {
+        let is_paused = service.resumes_in_ms.is_some() || paused.contains(&service.name);
+        if is_paused || service.mode == Mode::Proxy {
             continue;
         }
         let request = PauseRequest {
@@ -153,7 +184,8 @@ fn wait_until_replicated(socket: &Path) -> Result<Successors, Failure> {
             return Ok(successors);
         };
         if waited > REPLICATION_TIME {
-            return Err(failure(format!("balancer {} is too slow", slow.address)));
+            let reason = format!("balancer {} is too slow", slow.address);
+            return Err(failure(reason, CHECK_PEER));
         }
         thread::sleep(POLL_INTERVAL);
     }
@@ -165,7 +197,7 @@ impl Successors {
         let all = status.all_peers();
         if all.is_empty() {
             let reason = "connections are not replicated, because the configuration has no [peers]";
-            return Err(failure(reason.to_owned()));
+            return Err(failure(reason.to_owned(), ACCEPT_LOSS));
         }
         let works = |peer: &PeerStatus| {
             let report = peer.report.as_ref();
@@ -185,8 +217,16 @@ impl Successors {
         });
         let warnings: Vec<String> = absent.collect();
         match peers.is_empty() {
-            true => Err(failure(warnings.join("; "))),
-            false => Ok(Self { peers, warnings }),
+            true => Err(failure(warnings.join("; "), CHECK_PEER)),
+            false => Ok(Self {
+                peers,
+                warnings,
+                proxied: status.proxied_at_vips,
+                has_kernel_path: status
+                    .services
+                    .iter()
+                    .any(|service| service.mode != Mode::Proxy),
+            }),
         }
     }
 
@@ -195,6 +235,12 @@ impl Successors {
     /// `updated_ms` instead to check that a balancer has the newest connections.
     fn check_survival(&self) -> Result<(), Failure> {
         let mut reasons = Vec::new();
+        if self.proxied > 0 {
+            let count = self.proxied;
+            reasons.push(format!(
+                "{count} connections would be lost: they are in the proxy, which is not replicated"
+            ));
+        }
         for peer in &self.peers {
             let place = match self.peers.len() + self.warnings.len() {
                 1 => String::new(),
@@ -209,7 +255,7 @@ impl Successors {
         }
         match reasons.is_empty() {
             true => Ok(()),
-            false => Err(failure(reasons.join("; "))),
+            false => Err(failure(reasons.join("; "), ACCEPT_LOSS)),
         }
     }
 
@@ -230,6 +276,6 @@ impl Successors {
     }
 }
 
-const fn failure(reason: String) -> Failure {
-    Failure::NotHandedOver { reason }
+const fn failure(reason: String, advice: &'static str) -> Failure {
+    Failure::NotHandedOver { reason, advice }
 }

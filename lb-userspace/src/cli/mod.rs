@@ -154,7 +154,8 @@ enum Command {
     /// Prepare a planned switch to another balancer, so that no connection is lost
     ///
     /// Waits until the other balancers have all open connections. New connections wait until the VIPs
-    /// have moved. If connections would be lost, the exit code is 1 and nothing changes.
+    /// have moved, unless the proxy serves them. If connections would be lost, as those in the proxy
+    /// are, the exit code is 1 and nothing changes.
     Handover(handover::Arguments),
     /// Show the counters of services, servers and verdicts
     Stats(stats::Arguments),

@@ -70,6 +70,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         peer: _,
         peers: _,
         standing: _,
+        proxied_at_vips: _,
     } = status;
     // Everything below describes another file than the operator expects.
     let first = status.unused_file().filter(|_| *uses_last_valid_file);

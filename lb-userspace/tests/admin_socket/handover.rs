@@ -7,6 +7,9 @@ use serde_json::{Value, json};
 use crate::agent::{Agent, answer, status};
 use crate::{assert_fails, text};
 
+const ADVICE: &str = "to switch anyway, move the VIPs without this command, for example by stopping \
+                      keepalived: these clients must then connect again";
+
 /// Returns a status with 3 connections and a connected peer balancer. The connections are
 /// replicated to the peer, except those in `missing`, which has pairs of a reason and a count.
 fn with_peer(missing: &[(&str, u64)]) -> Status {
@@ -55,7 +58,7 @@ fn a_handover_that_would_lose_connections_changes_nothing() {
         other => answer(other),
     });
     let reason = "2 connections would be lost: the server is in MAINT on the other balancer";
-    let line = format!("lb: not handed over: {reason}");
+    let line = format!("lb: not handed over: {reason}; {ADVICE}");
     assert_fails(&agent.lb(&["handover"]), 1, &line);
     let output = agent.lb(&["handover", "--json"]);
     let printed: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -69,7 +72,7 @@ fn a_single_balancer_cannot_hand_over() {
     let agent = Agent::start(answer);
     let line = "lb: not handed over: connections are not replicated, because the configuration \
                 has no [peers]";
-    assert_fails(&agent.lb(&["handover"]), 1, line);
+    assert_fails(&agent.lb(&["handover"]), 1, &format!("{line}; {ADVICE}"));
 }
 
 #[test]
@@ -102,5 +105,5 @@ fn every_balancer_that_may_get_the_vips_must_have_the_connections() {
         other => answer(other),
     });
     let line = "lb: not handed over: 2 connections would be lost on 10.0.0.8: no room";
-    assert_fails(&agent.lb(&["handover"]), 1, line);
+    assert_fails(&agent.lb(&["handover"]), 1, &format!("{line}; {ADVICE}"));
 }

@@ -1,13 +1,17 @@
 //! Tests what clients see in the moment in which the VIP moves.
 
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
+
 use lb_tests::balancer::Hook;
-use lb_tests::lab::NIC;
 use lb_tests::lab::address::Family;
+use lb_tests::lab::{NIC, firewall};
 use lb_tests::privileged;
+use lb_tests::wait::wait_until;
 use rustix::process::Signal;
 
 use super::hosts::{Hosts, Session};
-use crate::fixture::ip;
+use crate::fixture::{WAIT_TIMEOUT, ip};
 
 const FAMILY: Family = Family::V4;
 
@@ -40,4 +44,90 @@ fn a_session_survives_if_the_agent_learns_its_virtual_mac_address_late() {
     session.expect_ping();
     let stats = hosts.balancers[1].stats().unwrap();
     assert!(stats.packets("not_delivered") > 0);
+}
+
+fn check_proxied_service(family: Family) {
+    let mut hosts = Hosts::start_with(Hook::Tc, family, "nat", |configuration| {
+        configuration.write_service += "mode = \"proxy\"\n";
+    });
+    hosts.move_vip(0);
+    let client = hosts.lab.client().clone();
+    let mut reader = Session::open(&client, family.read());
+    let mut writer = Session::open(&client, family.write());
+    let refusal = hosts.balancers[0].lb(&["handover"]).unwrap_err();
+    let refusal = format!("{refusal:#}");
+    assert!(
+        refusal.contains("1 connections would be lost: they are in the proxy"),
+        "{refusal}"
+    );
+
+    // No peer takes the VIP, as in a quick restart of keepalived.
+    for (verb, has_vip) in [("delete", false), ("add", true)] {
+        hosts.change_address(0, verb);
+        wait_for_vip(&hosts, has_vip);
+    }
+    writer.assert_works();
+    writer.close_from_server();
+    hosts.wait_for(0, "an empty proxy", |status| status.proxied == 0);
+
+    let output = hosts.balancers[0]
+        .lb(&["handover", "--timeout=1h"])
+        .unwrap();
+    assert!(output.contains("the proxy goes on serving"), "{output}");
+    let late_writer = Session::open(&client, family.write());
+    hosts.move_vip(1);
+    late_writer.assert_reset();
+    reader.assert_works();
+}
+
+/// Waits until the first balancer has told its peer whether it has the VIP.
+fn wait_for_vip(hosts: &Hosts, has_vip: bool) {
+    assert!(wait_until(WAIT_TIMEOUT, || {
+        let status = hosts.balancers[1].lb(&["status", "--json"]).unwrap();
+        let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+        status["peers"][0]["report"]["fitness"]["has_vip"] == has_vip
+    }));
+}
+
+#[test]
+fn a_proxied_service_is_not_paused_and_its_sessions_count_as_lost() {
+    privileged!();
+    check_proxied_service(FAMILY);
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn proxied_sessions_count_as_lost_with_ipv6() {
+        privileged!();
+        check_proxied_service(Family::V6);
+    }
+
+    #[test]
+    fn a_client_that_waits_in_the_proxy_is_reset_when_the_vip_has_moved() {
+        privileged!();
+        let mut hosts = Hosts::start(Hook::Tc, FAMILY, "nat");
+        hosts.move_vip(0);
+        // The clients of a forwarded port take the proxy.
+        let rules = format!(
+            "table ip ports {{ chain prerouting {{
+                type nat hook prerouting priority dstnat
+                tcp dport 5432 dnat to {}
+            }}; }}",
+            FAMILY.write()
+        );
+        firewall::load(hosts.host(0), &rules).unwrap();
+        hosts.balancers[0]
+            .lb(&["handover", "--timeout=1h"])
+            .unwrap();
+        let connect = || TcpStream::connect_timeout(&(FAMILY.vip(), 5432).into(), WAIT_TIMEOUT);
+        let mut stream = hosts.lab.client().enter(connect).unwrap();
+        stream.write_all(b"who\n").unwrap();
+        hosts.wait_for(0, "the waiting client", |status| status.proxied == 1);
+        hosts.move_vip(1);
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        let answer = stream.read(&mut [0]).map_err(|error| error.kind());
+        assert_eq!(answer, Err(ErrorKind::ConnectionReset));
+    }
 }

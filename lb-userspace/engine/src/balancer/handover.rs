@@ -1,4 +1,4 @@
-//! Ends the pauses of `lb handover` when the VIPs have left this host.
+//! Ends the proxy's connections and the pauses of `lb handover` when the VIPs have left this host.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -34,9 +34,27 @@ impl Balancer {
             .collect()
     }
 
+    /// Resets the proxy's connections at the addresses that this host has lost. Until a peer has the
+    /// VIP, an address may come back, as in a restart of keepalived.
+    fn release_addresses(&mut self, has_moved: bool) {
+        let own = &self.network.addresses;
+        self.held_addresses.extend(own);
+        if has_moved {
+            let lost = self
+                .held_addresses
+                .extract_if(.., |held| !own.contains(held));
+            self.actions.extend(lost.map(BalancerAction::ResetProxied));
+        }
+    }
+
     /// Ends the handover of the listeners whose addresses have moved.
     pub(super) fn end_handover(&mut self, clock: Clock) {
         let now = clock.now;
+        let has_moved = self
+            .coordination
+            .iter()
+            .any(|peers| peers.has_peer_vip(now));
+        self.release_addresses(has_moved);
         let (mut departed, since) = self.departure.take().unwrap_or((BTreeSet::new(), now));
         let own_addresses = &self.network.addresses;
         let (mut paused, mut is_gone) = (BTreeSet::new(), false);
@@ -54,10 +72,6 @@ impl Balancer {
         if departed.is_empty() {
             return;
         }
-        let has_moved = self
-            .coordination
-            .iter()
-            .any(|peers| peers.has_peer_vip(now));
         if is_gone && !has_moved && now < since + MOVE_TIME {
             self.departure = Some((departed, since));
             return;
@@ -68,6 +82,9 @@ impl Balancer {
             for listen in self.listen_addresses(listener) {
                 if !own_addresses.contains(&listen.ip()) {
                     on_commit.push(BalancerAction::AbandonWaiting(listen));
+                    // Otherwise, the end of the pause would run requests that nobody can answer.
+                    self.actions
+                        .push_back(BalancerAction::ResetProxied(listen.ip()));
                 }
             }
         }

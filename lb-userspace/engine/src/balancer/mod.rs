@@ -25,6 +25,7 @@ mod tests;
 mod transaction;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
 use std::time::Instant;
 
 pub use commands::{Request, RequestError, Response};
@@ -55,6 +56,8 @@ pub struct Balancer {
     coordination: Option<Coordination>,
     saved_records: records::SavedRecords,
     departure: Departure,
+    /// The addresses of this host, and those that it has lost while no peer had the VIP.
+    held_addresses: BTreeSet<IpAddr>,
     last_request: RequestId,
     /// The answers that wait for the confirmations of the other balancers.
     unconfirmed: BTreeMap<RequestId, Response>,

@@ -1,6 +1,6 @@
 //! The actions of a [`Balancer`](super::Balancer).
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use lb_api::{AgentEvent, OverrideStatus};
 use lb_config::{Config, PoolName, ServerKey, ServerName};
@@ -27,6 +27,8 @@ pub enum BalancerAction {
     FinishConfiguration,
     /// Remove the packets that wait for this service, without an answer to their clients.
     AbandonWaiting(SocketAddr),
+    /// Reset the proxy's connections at this address, which has left the host.
+    ResetProxied(IpAddr),
     /// Send this notice to the other balancers.
     Publish(Box<coordination::Notice>),
     /// Answer a request.

@@ -34,6 +34,7 @@ impl MainLoop {
                 BalancerAction::AbandonWaiting(service) => {
                     self.paths.abandon_waiting_packets(service)
                 }
+                BalancerAction::ResetProxied(address) => self.paths.reset_proxied(address),
                 BalancerAction::Publish(notice) => {
                     if let Some(link) = self.paths.peers() {
                         link.publish(*notice);

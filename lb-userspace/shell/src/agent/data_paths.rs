@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::future::pending;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 
 use lb_api::{Concern, DrainingTarget, PeerStatus};
@@ -356,6 +356,10 @@ impl DataPaths {
     /// Removes the packets that wait for a service, without an answer to their clients.
     pub(super) fn abandon_waiting_packets(&self, service: SocketAddr) {
         self.queue.abandon_packets(service);
+    }
+
+    pub(super) fn reset_proxied(&self, address: IpAddr) {
+        self.reader.proxy.reset_at(address);
     }
 
     pub(super) async fn set_vips(&self, vips: &NicVips) {

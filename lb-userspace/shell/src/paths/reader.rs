@@ -163,6 +163,7 @@ impl PathReader {
             .extend(kernel.and_then(KernelReader::missing_answers));
         status.table_full = self.table(limits).refuses;
         status.proxied = self.proxy.connection_count();
+        status.proxied_at_vips = self.proxy.connections_at_vips();
         status.host_concerns.extend(self.queues.concern());
         status.host_concerns.extend(self.proxy.concern());
         let queues = self.queues.status();

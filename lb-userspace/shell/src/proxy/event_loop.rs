@@ -1,6 +1,8 @@
 //! The connections of one thread: their events, and one sweep for all their timeouts.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,6 +19,7 @@ use super::Shared;
 use super::connection::{Connection, Ending, Parts, Progress};
 use super::machine::{End, Step};
 use super::policy::Assignment;
+use super::sockets::allow_foreign_source;
 use super::stream::Buffers;
 use super::worker::Mailbox;
 
@@ -107,6 +110,8 @@ pub(super) struct EventLoop {
     /// The connections that run in the next turn.
     ready: Vec<usize>,
     running: Vec<usize>,
+    /// The connections at an address that can move to a peer.
+    at_vips: BTreeMap<usize, IpAddr>,
 }
 
 impl EventLoop {
@@ -118,12 +123,19 @@ impl EventLoop {
             next_sweep_us: u64::MAX,
             ready: Vec::new(),
             running: Vec::new(),
+            at_vips: BTreeMap::new(),
         }
     }
 
     /// Takes a connection that the mailbox already counts.
     pub(super) fn add(&mut self, connection: Connection) {
+        let vip = self
+            .context
+            .shared
+            .settings()
+            .vip_of(&connection.parts.client);
         let key = self.connections.insert(Box::new(connection));
+        self.at_vips.extend(vip.map(|vip| (key, vip)));
         self.due_us.resize(self.due_us.len().max(key + 1), u64::MAX);
         let Parts {
             client,
@@ -238,6 +250,7 @@ impl EventLoop {
     }
 
     fn remove(&mut self, key: usize) -> Connection {
+        self.at_vips.remove(&key);
         self.due_us[key] = u64::MAX;
         self.context
             .mailbox
@@ -273,6 +286,22 @@ impl EventLoop {
         keys.into_iter()
             .for_each(|key| self.finish(key, Ok(EndKind::OperatorReset)));
         connections
+    }
+
+    pub(super) fn connections_at_vips(&self) -> u64 {
+        self.at_vips.len() as u64
+    }
+
+    /// Resets the open and waiting connections at an address that has left this host.
+    pub(super) fn reset_at(&mut self, address: IpAddr) {
+        let lost: Vec<_> = self
+            .at_vips
+            .extract_if(.., |_, vip| *vip == address)
+            .collect();
+        for (key, _) in lost {
+            allow_foreign_source(&self.connections[key].parts.client.socket);
+            self.finish(key, Ok(EndKind::ResetByBalancer));
+        }
     }
 
     /// Removes all connections. With `keep`, returns them, and otherwise resets them.

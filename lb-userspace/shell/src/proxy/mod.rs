@@ -496,6 +496,21 @@ impl ProxyReader {
         self.0.connection_count() as u64
     }
 
+    /// Returns the number of connections that end if the VIPs move to a peer.
+    pub fn connections_at_vips(&self) -> u64 {
+        let mailboxes = self.0.mailboxes.iter();
+        mailboxes
+            .filter_map(|mailbox| mailbox.visit(|event_loop| event_loop.connections_at_vips()))
+            .sum()
+    }
+
+    /// Resets the open and waiting connections at an address that has left this host.
+    pub fn reset_at(&self, address: IpAddr) {
+        for mailbox in &self.0.mailboxes {
+            mailbox.visit(|event_loop| event_loop.reset_at(address));
+        }
+    }
+
     /// Returns the connections that have a server.
     pub fn connections(&self) -> Vec<Connection> {
         let mailboxes = self.0.mailboxes.iter();

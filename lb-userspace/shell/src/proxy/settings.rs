@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use lb_common::wire::proxy_header::Version;
 use lb_config::{Change, Config, LocalPath, Service};
+use rustix::net::getsockname;
+
+use super::connection::Client;
 
 /// The services, by their address and port.
 #[derive(Debug, Default)]
@@ -15,6 +18,8 @@ pub(super) struct Settings {
     behind_balancers: HashMap<SocketAddr, Service>,
     /// The listeners of each wildcard.
     wildcards: BTreeMap<SocketAddr, Vec<SocketAddr>>,
+    /// The own addresses of the balancers in `[peers]`.
+    balancers: Vec<IpAddr>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +49,11 @@ impl Settings {
         let behind_balancers = behind_balancers.filter(|service| !service.accept_proxy.is_empty());
         Self {
             services: services.collect(),
+            balancers: config
+                .peers
+                .iter()
+                .flat_map(|peers| peers.balancers.clone())
+                .collect(),
             wildcards: config.wildcard_listeners(),
             behind_balancers: behind_balancers
                 .map(|service| (service.listen, service.clone()))
@@ -86,6 +96,18 @@ impl Settings {
             .get(&wildcard)
             .filter(|it| !it.contains(&destination));
         listeners.map_or(destination, |listeners| listeners[0])
+    }
+
+    /// Returns the address of this host at which a client is connected, if it can move to a peer.
+    pub(super) fn vip_of(&self, client: &Client) -> Option<IpAddr> {
+        if self.balancers.is_empty() {
+            return None;
+        }
+        let local = SocketAddr::try_from(getsockname(&client.socket).ok()?).ok()?;
+        // The hook in `connect()` leads to another port, at an address that stays.
+        let is_steered = local.port() != client.request.listen.port();
+        let stays = is_steered || local.ip().is_loopback() || self.balancers.contains(&local.ip());
+        (!stays).then_some(local.ip())
     }
 
     /// Returns true if a connection from `client` must begin with a header of the PROXY protocol.

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use lb_config::Config;
 use lb_kernel::firewall::ListenerFilter;
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::IpTransparent;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
@@ -136,6 +138,12 @@ pub(super) fn send_at_once(socket: impl AsFd) {
 pub(super) fn reset_on_close(socket: impl AsFd, is_reset: bool) {
     // This only fails for a descriptor that is no socket.
     let _ = sockopt::set_socket_linger(socket, is_reset.then_some(Duration::ZERO));
+}
+
+/// Lets a socket send although its address has left this host.
+pub(super) fn allow_foreign_source(socket: &OwnedFd) {
+    // Without CAP_NET_ADMIN, the client only gets a RST from the address's new host, when it sends.
+    let _ = setsockopt(socket, IpTransparent, &true);
 }
 
 /// Returns the addresses of this host that lead to the servers, at most one of each family.

@@ -360,6 +360,7 @@ impl BalancerHost {
                 BalancerAction::Report(report) => self.log.push((self.now, format!("{report:?}"))),
                 BalancerAction::Prepare(_)
                 | BalancerAction::FinishConfiguration
+                | BalancerAction::ResetProxied(_)
                 | BalancerAction::AbandonWaiting(_) => {}
             }
         }
