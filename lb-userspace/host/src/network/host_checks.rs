@@ -56,7 +56,7 @@ struct Settings {
     servers: BTreeSet<SocketAddr>,
     firewall: Option<Firewall>,
     /// The source ports for connections to servers. `None` if they cannot collide with the host's
-    /// own connections, because all source addresses are VIPs.
+    /// own connections, because all source addresses are VIPs, or only the proxy is used.
     snat_ports: Option<RangeInclusive<u16>>,
 }
 
@@ -64,10 +64,16 @@ impl Settings {
     fn of(config: &Config) -> Self {
         // The proxy's connections pass the host's firewall, and arrive through any interface.
         let services = || (config.services.values()).filter(|service| service.mode != Mode::Proxy);
-        let is_vip = |address| services().any(|service| service.vip() == Some(address));
+        let is_vip = |address| {
+            config
+                .services
+                .values()
+                .any(|service| service.vip() == Some(address))
+        };
         let snat = &config.snat;
         let uses_only_vips =
             !snat.addresses.is_empty() && snat.addresses.iter().copied().all(is_vip);
+        let may_collide = services().next().is_some() && !uses_only_vips;
         let ports: BTreeSet<u16> = services().map(|service| service.listen.port()).collect();
         let servers = services().flat_map(|service| {
             let pool = config.pools.get(&service.pool).into_iter();
@@ -89,7 +95,7 @@ impl Settings {
                 .filter(|server| ports.contains(&server.port()))
                 .collect(),
             firewall: config.firewall,
-            snat_ports: (!uses_only_vips).then(|| snat.ports.clone()),
+            snat_ports: may_collide.then(|| snat.ports.clone()),
         }
     }
 
@@ -317,5 +323,22 @@ fn firewall_concern() -> Concern {
         mend: "Allow your clients in the firewall, set `firewall = \"obey\"`, and restart lb. To \
                keep the bypass, set `firewall = \"bypass\"`."
             .to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn source_ports_only_matter_for_the_kernel_path() {
+        for (mode, is_checked) in [("nat", true), ("proxy", false)] {
+            let file = format!(
+                "pool.db.server = ['10.0.0.11:5432']
+                service.s = {{ listen = '10.0.0.9:5000', pool = 'db', route = 'any', mode = '{mode}' }}"
+            );
+            let settings = Settings::of(&Config::parse(&file).unwrap());
+            assert_eq!(settings.snat_ports.is_some(), is_checked, "{mode}");
+        }
     }
 }
