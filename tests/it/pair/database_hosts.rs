@@ -112,6 +112,44 @@ fn connect_from(source: SocketAddr, destination: SocketAddr) -> TcpStream {
 mod variants {
     use super::*;
 
+    fn check_idle_writers_after_reboots(delivery: &str) {
+        let mut hosts = Hosts::start(Hook::Tc, Family::V4, delivery);
+        hosts.move_vip(1);
+        let clients = [hosts.lab.client(), hosts.lab.nat_client()];
+        let mut sessions = clients.map(|client| Session::open(client, Family::V4.write()));
+        // Both other balancers lose their tables, and learn the sessions again.
+        for (rebooted, active) in [(1, 2), (2, 1)] {
+            hosts.wait_for_connections(&ALL, sessions.len());
+            hosts.power_off(rebooted);
+            hosts.move_vip(active);
+            sessions.iter_mut().for_each(Session::assert_works);
+            hosts.balancers[rebooted].detach().unwrap();
+            hosts.lab.plug_balancer(rebooted + 1).unwrap();
+            hosts.point(hosts.host(rebooted), active);
+            hosts.balancers[rebooted].start_process().unwrap();
+            ALL.into_iter()
+                .for_each(|index| hosts.wait_until_connected(index));
+        }
+        hosts.move_vip(0);
+        let _other = Session::open(hosts.lab.client(), Family::V4.write());
+        hosts.wait_for_connections(&ALL, sessions.len() + 1);
+        hosts.power_off(0);
+        hosts.move_vip(2);
+        sessions.into_iter().for_each(Session::assert_reset);
+    }
+
+    #[test]
+    fn rebooted_balancers_reset_the_idle_writers_of_a_dead_host() {
+        privileged!();
+        check_idle_writers_after_reboots("nat");
+    }
+
+    #[test]
+    fn rebooted_balancers_reset_the_idle_writers_of_a_dead_host_with_direct_delivery() {
+        privileged!();
+        check_idle_writers_after_reboots("direct");
+    }
+
     #[test]
     fn a_connection_that_no_balancer_knows_is_reset_and_the_host_keeps_its_own() {
         privileged!();
