@@ -200,6 +200,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "fate",
             "sessions",
             "server",
+            "host_rules",
             "event",
             "record",
             "verdict",

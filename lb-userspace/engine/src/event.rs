@@ -2,21 +2,19 @@
 //!
 //! Events are facts that the `shell` has observed, not commands.
 
-mod host_rule;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub use host_rule::{HostRule, RuleEnd, RuleKind};
 pub use lb_api::Role;
 use lb_api::{CheckCause, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
 use lb_common::tables::target::{Hop, TargetId};
 use lb_common::wire::addr::Mac;
 use lb_config::{Config, Host, MemberList, Mode, PoolName, ReplicaTest, ServerKey, ServerName};
 
-pub use crate::server::agent_check::AgentReport;
+pub use crate::host_rules::HostRules;
+use crate::server::agent_check::AgentReport;
 use crate::server::health::Evidence;
 
 /// An event for [`Agent::handle`](crate::Agent::handle).
@@ -49,7 +47,7 @@ pub enum Event {
     /// The host's rules that the kernel path would bypass have changed.
     HostRules {
         /// All of them.
-        rules: Vec<HostRule>,
+        rules: Arc<HostRules>,
     },
     /// Network interfaces of this host went down or came up again.
     LinksChanged {

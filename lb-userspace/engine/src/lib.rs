@@ -6,6 +6,7 @@
 //! same input always results in the same actions. The modules, in the order from input to output:
 //!
 //! - `event`: input, for example the result of a health check
+//! - `host_rules`: which firewall rules and IPsec policies of the host apply to a connection
 //! - `server`: the health of one server
 //! - `record`: what is stored about a cluster, and shared with other balancers
 //! - `verdict`: which server of a cluster gets the writes, and which ones get no clients
@@ -29,6 +30,7 @@ pub mod coordination;
 pub mod durations;
 pub mod event;
 mod fate;
+pub mod host_rules;
 pub mod layers;
 mod pool;
 pub mod queue;
@@ -54,8 +56,8 @@ pub use agent::replication::{Refusal, TargetDescription};
 pub use agent::status::Summary;
 pub use balancer::Balancer;
 pub use event::{
-    Answer, CheckReport, ClientFailure, Event, HostRule, Identity, LookupFailure, NextHop, Outcome,
-    Role, RoleReport, RuleEnd, RuleKind, SentinelLeader, WatchReport,
+    Answer, CheckReport, ClientFailure, Event, Identity, LookupFailure, NextHop, Outcome, Role,
+    RoleReport, SentinelLeader, WatchReport,
 };
 pub use fate::table_of_open_connections;
 pub use lb_config::AdminState;

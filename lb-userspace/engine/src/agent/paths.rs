@@ -3,16 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use ipnet::IpNet;
-use lb_api::{Concern, Urgency};
+use lb_api::Concern;
 use lb_config::{Config, Mode, PoolName, Service};
 
 use crate::agent::planner::Planner;
 use crate::agent::{Agent, Pools};
-use crate::event::{HostRule, NextHop, RuleKind};
+use crate::event::NextHop;
+use crate::host_rules::{
+    Finding, HostRules, RuleKind, ServiceFindings, Side, describe_findings, may_proxy_networks,
+};
 use crate::pool::Pool;
 use crate::tables::installed::{KernelTables, TargetEntry};
 
@@ -28,8 +31,10 @@ pub(super) struct Paths {
     /// The servers whose route has moved there, until a later check passes. While an interface is down,
     /// the route to its servers is the default route.
     unconfirmed: BTreeMap<IpAddr, Instant>,
-    /// `None` until the first report.
-    rules: Option<Arc<[HostRule]>>,
+    rules: Arc<HostRules>,
+    /// The results of searches in `rules`. A host can have thousands of rules, and each plan and each
+    /// status needs the results.
+    findings: Arc<Mutex<BTreeMap<Side, Vec<Finding>>>>,
 }
 
 impl Paths {
@@ -48,6 +53,7 @@ impl Paths {
     /// Uses the servers of a new configuration, and removes the routes to other addresses.
     pub fn configure(&mut self, config: &Config) {
         self.pools_by_address = Arc::new(pools_by_address(config));
+        self.findings = Arc::default();
         let servers = &self.pools_by_address;
         Arc::make_mut(&mut self.routes).retain(|address, _| servers.contains_key(address));
     }
@@ -109,22 +115,42 @@ impl Paths {
         self.pools_by_address.get(&server).map_or(&[], |it| it)
     }
 
-    pub fn set_rules(&mut self, rules: Vec<HostRule>) {
-        self.rules = Some(rules.into());
+    pub fn set_rules(&mut self, rules: Arc<HostRules>) {
+        self.rules = rules;
+        self.findings = Arc::default();
     }
 
-    /// Returns the rules for each connection of a service to this server of its pool.
-    fn rules_for(&self, service: &Service, server: SocketAddr) -> impl Iterator<Item = &HostRule> {
-        let (listen, server) = (service.listen, service.server_address(server));
-        self.rules().filter(move |rule| {
-            let hop = self.next_hop(server.ip()).filter(|hop| !hop.local);
-            hop.is_some_and(|hop| rule.applies_to_server(server, hop.snat))
-                || rule.has_any_remote() && rule.applies_to_clients(listen)
-        })
+    /// Returns the rules for the clients of a service, and for its connections to these servers.
+    fn findings(
+        &self,
+        service: &Service,
+        servers: impl IntoIterator<Item = SocketAddr>,
+    ) -> Vec<Finding> {
+        if self.rules.is_empty() {
+            return Vec::new();
+        }
+        let mut findings = self.find(Side::Clients(service.listen));
+        for server in servers {
+            if let Some(next_hop) = self.next_hop(server.ip()).filter(|hop| !hop.local) {
+                findings.extend(self.find(Side::Server {
+                    server: service.server_address(server),
+                    source: next_hop.snat,
+                    nic: next_hop.hop.ifindex,
+                }));
+            }
+        }
+        findings
     }
 
-    fn rules(&self) -> impl Iterator<Item = &HostRule> {
-        self.rules.iter().flat_map(|rules| rules.iter())
+    fn find(&self, side: Side) -> Vec<Finding> {
+        // The views of other threads share the results, so the search runs without the lock.
+        let cache = || self.findings.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(findings) = cache().get(&side) {
+            return findings.clone();
+        }
+        let findings = self.rules.find(side);
+        cache().insert(side, findings.clone());
+        findings
     }
 }
 
@@ -170,12 +196,13 @@ impl Agent {
             self.reaches(service, server.ip()) && self.paths.next_hop(server.ip()).is_none()
                 || self
                     .paths
-                    .rules_for(service, server)
-                    .any(|rule| rule.is_certain)
+                    .findings(service, [server])
+                    .iter()
+                    .any(Finding::moves_service)
         };
         let mut all = pool.members.iter().map(|member| member.server.address);
         let takes_proxy = match (usable.is_empty(), is_proxied) {
-            (_, true) if self.paths.rules.is_none() => true,
+            (_, true) if !self.paths.rules.is_loaded => true,
             (false, _) => usable.iter().copied().any(needs_proxy),
             // Clients wait on the path that they will probably take.
             (true, true) => all.any(needs_proxy),
@@ -190,70 +217,46 @@ impl Agent {
 
     /// Returns true if the kernel path can no longer carry the open connections of a target.
     pub(super) fn has_lost_path(&self, service: &Service, target: &TargetEntry) -> bool {
-        let mut rules = self.paths.rules_for(service, target.server);
+        let findings = self.paths.findings(service, [target.server]);
+        let needs_ipsec = |finding: &Finding| {
+            finding.kind == RuleKind::Ipsec && finding.applies && finding.moves_service()
+        };
         target.mode != Mode::Proxy
             && (self.paths.detoured.contains(&target.server.ip())
-                || self.config.may_take_proxy(service)
-                    && rules.any(|it| it.kind == RuleKind::Ipsec))
+                || self.config.may_take_proxy(service) && findings.iter().any(needs_ipsec))
     }
 
-    /// Returns the networks whose clients take the proxy, because a rule applies only to them. That
-    /// holds for all services, so each must allow it.
+    /// Returns the networks whose clients take the proxy, because a rule applies only to them.
     pub fn proxied_networks(&self) -> BTreeSet<IpNet> {
-        let services = self
-            .config
-            .services
-            .values()
-            .filter(|it| it.mode != Mode::Proxy);
-        let rules = self.paths.rules().filter(|rule| {
-            rule.is_certain
-                && !rule.has_any_remote()
-                && services
-                    .clone()
-                    .any(|it| rule.applies_to_clients(it.listen))
-                && services.clone().all(|it| self.config.has_fallback(it))
-        });
-        rules
-            .flat_map(|rule| rule.remote.networks.clone())
-            .collect()
+        let mut networks = BTreeSet::new();
+        if may_proxy_networks(&self.config) {
+            let findings = self
+                .kernel_services()
+                .flat_map(|service| self.paths.findings(service, []));
+            for finding in findings.filter(Finding::needs_proxy) {
+                networks.extend(finding.clients.as_deref().unwrap_or_default());
+            }
+        }
+        networks
     }
 
     /// Returns why services take the proxy, and which rules of the host they bypass.
     pub fn path_concerns(&self) -> Vec<Concern> {
-        let (mut concerns, proxied) = (BTreeMap::new(), self.proxied_networks());
-        for service in self
-            .config
-            .services
-            .values()
-            .filter(|it| it.mode != Mode::Proxy)
-        {
-            let (name, servers) = (
-                service.name.without_address(),
-                &self.pools[&service.pool].members,
-            );
-            let mut rules = servers
-                .iter()
-                .flat_map(|it| self.paths.rules_for(service, it.server.address));
-            let concern = if self.present_mode(service) == Mode::Proxy {
-                Some(describe_detour(
-                    name.as_str(),
-                    rules.find(|rule| rule.is_certain),
-                ))
-            } else {
-                let of_clients = self.paths.rules().filter(|rule| {
-                    rule.applies_to_clients(service.listen)
-                        && !rule.remote.networks.iter().all(|it| proxied.contains(it))
-                });
-                let bypassed =
-                    rules.filter(|it| !it.is_certain || !self.config.may_take_proxy(service));
-                let worst = bypassed
-                    .chain(of_clients)
-                    .min_by_key(|it| (!it.is_certain, it.kind));
-                worst.map(|rule| rule.warning(name.as_str()))
-            };
-            concerns.extend(concern.map(|concern| (concern.what.clone(), concern)));
-        }
-        concerns.into_values().collect()
+        let services = self.kernel_services().map(|service| {
+            let members = self.pools[&service.pool].members.iter();
+            let servers = members.map(|member| member.server.address);
+            ServiceFindings {
+                service,
+                is_proxied: self.present_mode(service) == Mode::Proxy,
+                findings: self.paths.findings(service, servers),
+            }
+        });
+        describe_findings(&self.config, &self.paths.rules, &Vec::from_iter(services))
+    }
+
+    fn kernel_services(&self) -> impl Iterator<Item = &Service> {
+        let services = self.config.services.values();
+        services.filter(|service| service.mode != Mode::Proxy)
     }
 }
 
@@ -268,22 +271,4 @@ fn pools_by_address(config: &Config) -> BTreeMap<IpAddr, Vec<PoolName>> {
         }
     }
     pools_by_address
-}
-
-fn describe_detour(service: &str, rule: Option<&HostRule>) -> Concern {
-    let (cause, fix) = match rule {
-        Some(rule) => (
-            format!("{} of this host applies to its connections", rule.kind),
-            "The kernel path would bypass it.",
-        ),
-        None => (
-            "a server is behind an interface without the kernel program".to_owned(),
-            "Unless that is a tunnel, a restart of lb attaches to it.",
-        ),
-    };
-    Concern {
-        urgency: Urgency::Note,
-        what: format!("The proxy serves {service}, because {cause}."),
-        mend: fix.to_owned(),
-    }
 }

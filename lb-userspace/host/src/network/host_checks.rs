@@ -4,8 +4,8 @@ mod firewall;
 mod ipsec;
 mod lro;
 mod missed_clients;
+mod netlink;
 mod other_nics;
-mod packet_rules;
 mod rules;
 mod shadowed_ports;
 mod source_ports;
@@ -20,7 +20,7 @@ use lb_api::{Concern, Urgency};
 use lb_config::{Config, Firewall, Hook, Mode};
 pub use missed_clients::{MissedClients, describe_fix};
 use parking_lot::Mutex;
-pub use rules::watch_rules;
+pub use rules::{predict_rule_concerns, watch_rules};
 use source_ports::ReservedPorts;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
@@ -116,7 +116,6 @@ pub fn predict_concerns(config: &Config, nics: &Nics, own: &[SocketAddr]) -> Vec
     let mut concerns = Vec::from_iter(shadowed_ports::check(nics, &settings));
     concerns.extend(shadowed_ports::predict_conflict(config, own));
     concerns.extend(is_bypassed.then(firewall_concern));
-    concerns.extend(rules::predict(config, nics));
     concerns
 }
 

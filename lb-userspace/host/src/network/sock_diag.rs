@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
 
 use nix::errno::Errno;
-use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType};
-use nix::sys::socket::{recv, send, socket};
+use nix::sys::socket::{MsgFlags, recv, send};
 use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
+use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, netlink, socket_with};
 
 /// The request for sockets.
 pub const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -32,11 +32,16 @@ pub struct DiagSocket(OwnedFd);
 impl DiagSocket {
     /// Opens a socket in the network namespace of the calling thread.
     pub fn open() -> io::Result<Self> {
-        let fd = socket(
-            AddressFamily::Netlink,
-            SockType::Raw,
-            SockFlag::SOCK_CLOEXEC,
-            SockProtocol::NetlinkSockDiag,
+        Self::with_protocol(netlink::SOCK_DIAG)
+    }
+
+    /// Opens a socket for another protocol of netlink, whose messages have the same header.
+    pub(super) fn with_protocol(protocol: Protocol) -> io::Result<Self> {
+        let fd = socket_with(
+            AddressFamily::NETLINK,
+            SocketType::RAW,
+            SocketFlags::CLOEXEC,
+            Some(protocol),
         )?;
         Ok(Self(fd))
     }

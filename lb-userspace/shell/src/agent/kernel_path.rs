@@ -105,7 +105,7 @@ impl KernelPath {
             host_events,
             nics,
         } = surroundings;
-        watch_rules(config, events.clone());
+        watch_rules(config, nics.clone(), events.clone());
         let routes = Routes::watch();
         let gate = Gate::start(&datapath, config, nics.clone(), routes.clone())?;
         let closed = gate.as_ref().map(|_| datapath.reopen_typed_map("CLOSED"));

@@ -1,8 +1,14 @@
 //! The path of new and open connections, and the listeners of a wildcard.
 
+use std::sync::Arc;
+
+use lb_api::Urgency;
 use lb_config::{Firewall, Mode};
 
 use super::*;
+use crate::host_rules::{
+    AttachedNic, Chain, Effect, End, Hook, HostRules, Ranges, Rule, RuleKind, Table, Test,
+};
 
 fn with_fallback() -> Config {
     Config {
@@ -29,10 +35,113 @@ fn reload(test: &mut TestAgent, config: Config) -> Vec<Action> {
     })
 }
 
+/// Returns a table with one rule for outgoing packets.
+fn table(kind: RuleKind, test: Test) -> Table {
+    let chain = Chain {
+        hook: Some(Hook::Output),
+        rules: vec![Rule {
+            conditions: vec![test.into()],
+            effect: Effect::Change(kind),
+        }],
+        ..Chain::default()
+    };
+    Table {
+        chains: [("out".to_owned(), chain)].into(),
+        ..Table::default()
+    }
+}
+
+fn set_rules(test: &mut TestAgent, firewall: Table, ipsec: Table) -> Vec<Action> {
+    let nic = |name: &str| AttachedNic {
+        name: name.to_owned(),
+        networks: [].into(),
+    };
+    let rules = Arc::new(HostRules {
+        ipsec,
+        firewall: Arc::new(vec![firewall]),
+        nics: [(2, nic("inner")), (3, nic("outer"))].into(),
+        failures: Vec::new(),
+        is_loaded: true,
+    });
+    let mut actions = test.handle(Event::HostRules { rules });
+    actions.extend(test.wait(TICK));
+    actions
+}
+
+#[test]
+fn only_a_rule_that_applies_selects_the_proxy_and_a_pair_is_warned() {
+    let peers = lb_config::Peers {
+        balancers: vec![[10, 0, 1, 1].into(), [10, 0, 1, 2].into()],
+        key_file: lb_config::FileReference {
+            path: "/key".into(),
+            offset: 0,
+        },
+        active: lb_config::ActiveBalancers::default(),
+        delivery: lb_config::Delivery::default(),
+    };
+    let leaves_by = |nic: &str| Test::Nic(End::Destination, vec![nic.to_owned()]);
+    for (peers, urgency) in [(None, Urgency::Note), (Some(peers), Urgency::Soon)] {
+        let mut test = TestAgent::with_leader(Config {
+            peers,
+            ..with_fallback()
+        });
+        for (condition, takes_proxy, expected) in [
+            (leaves_by("outer"), false, vec![]),
+            (leaves_by("inner"), true, vec![urgency; 2]),
+            (Test::Unknown, false, vec![Urgency::Note]),
+        ] {
+            let actions = set_rules(
+                &mut test,
+                table(RuleKind::Snat, condition),
+                Table::default(),
+            );
+            assert_eq!(reset_targets(&actions), []);
+            assert_eq!(is_proxied(&test.agent, WRITE), takes_proxy);
+            let concerns = test.agent.path_concerns();
+            assert_eq!(
+                Vec::from_iter(concerns.iter().map(|concern| concern.urgency)),
+                expected
+            );
+            for concern in concerns {
+                assert_eq!(
+                    concern.mend.contains("not replicated"),
+                    concern.urgency == Urgency::Soon
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_doubt_about_ipsec_selects_the_proxy_but_resets_nothing() {
+    let mut test = TestAgent::with_leader(with_fallback());
+    let policy = table(
+        RuleKind::Ipsec,
+        Test::Mark {
+            matches_unmarked: false,
+        },
+    );
+    set_rules(&mut test, Table::default(), policy.clone());
+    assert!(!is_proxied(&test.agent, WRITE));
+    let actions = set_rules(&mut test, table(RuleKind::Mark, Test::Unknown), policy);
+    assert!(is_proxied(&test.agent, WRITE));
+    assert_eq!(reset_targets(&actions), []);
+}
+
+#[test]
+fn a_rule_for_some_clients_moves_only_their_network() {
+    let mut test = TestAgent::with_leader(with_fallback());
+    let network = "10.8.0.0/16".parse().unwrap();
+    let clients = Test::Address(End::Destination, Ranges::of_network(network));
+    set_rules(&mut test, table(RuleKind::Mss, clients), Table::default());
+    assert!(!is_proxied(&test.agent, WRITE));
+    assert_eq!(test.agent.proxied_networks(), [network].into());
+}
+
 #[test]
 fn new_connections_take_the_proxy_only_while_their_server_needs_it() {
     let mut test = TestAgent::with_leader(with_fallback());
-    test.handle(Event::HostRules { rules: Vec::new() });
+    set_rules(&mut test, Table::default(), Table::default());
     let in_kernel = test.id(WRITE, 1);
     test.now += INTERVAL;
     test.handle(detour(1));

@@ -1,217 +1,206 @@
-//! Finds out whether the host has a firewall, for the warning that lb bypasses it.
+//! Reads the host's firewall.
+//!
+//! `nft --json` prints the rules of nftables, but not the arguments of the extensions that iptables-nft
+//! uses. `iptables-save` prints these, and the tables of iptables-legacy. A host often has only one of
+//! the programs, so the kernel is asked which tables exist: a missing program only matters if a table
+//! stays unread.
 
-use std::collections::{HashMap, HashSet};
-use std::process::{Command, Stdio};
-use std::thread;
+mod iptables;
+mod nftables;
+mod programs;
+#[cfg(test)]
+mod tests;
+mod values;
 
-use nix::sys::signal::{SigSet, Signal};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
 
-/// Commands that print all rules, and their parsers. Those that do not exist are skipped. A host with
-/// ufw often has no `nft`.
-const COMMANDS: [(&[&str], Parser); 5] = [
-    (&["nft", "--stateless", "list", "ruleset"], parse_nftables),
-    (&["iptables-save"], parse_iptables),
-    (&["ip6tables-save"], parse_iptables),
-    (&["iptables-legacy-save"], parse_iptables),
-    (&["ip6tables-legacy-save"], parse_iptables),
-];
+use lb_engine::host_rules::Table;
+use programs::Failure;
+use rustix::net::netlink::NETFILTER;
 
-/// The first file descriptor after the standard streams.
-const FIRST_FILE: libc::c_uint = 3;
+use super::netlink;
+use crate::network::sock_diag::u32_at;
 
-/// The verdicts and jumps of each chain, by table and chain. Each chain with the hook `input` is a
-/// target of [`INPUT`] in its table.
-type Chains<'a> = HashMap<(&'a str, &'a str), Vec<&'a str>>;
-type Parser = for<'a> fn(&'a str) -> Chains<'a>;
+const NFT: &str = "nft --json list ruleset";
 
-const INPUT: &str = "INPUT";
+/// With a large set, `nft` needs seconds before it prints anything.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+const NFT_MSG_GETTABLE: u16 = 0x0a01;
+const NFTA_TABLE_NAME: u16 = 1;
+const NFTA_TABLE_FLAGS: u16 = 2;
+const NFTA_TABLE_USE: u16 = 3;
+const NFT_TABLE_F_DORMANT: u32 = 1;
+
+/// What `lb` needs of the firewall.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ruleset {
+    /// The tables that can change packets.
+    pub tables: Arc<Vec<Table>>,
+    /// Why some rules cannot be read.
+    pub failures: Vec<String>,
+    filters_input: bool,
+    /// The `tables`, by the command that has printed them.
+    by_command: BTreeMap<String, Vec<Table>>,
+}
 
 /// Returns true if a rule or a policy of the host can drop or reject an incoming connection.
 pub(super) fn filters_input() -> bool {
-    let mut texts = list_rules().into_iter().zip(COMMANDS);
-    texts.any(|(text, (_, parse))| can_block(&parse(&text)))
+    Ruleset::read().filters_input
 }
 
-/// Returns the output of each of the [`COMMANDS`].
-pub(super) fn list_rules() -> [String; 5] {
-    let run = |(words, _): (&[&str], Parser)| {
-        let mut command = Command::new(words[0]);
-        command
-            .args(&words[1..])
-            .stdin(Stdio::null())
-            .stderr(Stdio::null());
-        let output = command.output().map(|it| it.stdout).unwrap_or_default();
-        String::from_utf8_lossy(&output).into_owned()
+/// The sources of a [`Ruleset`].
+trait Host {
+    /// Returns the names of the tables of nftables that are in use, such as `ip nat`.
+    fn nftables(&self) -> io::Result<BTreeSet<String>>;
+    /// Returns true if iptables-legacy has tables of a family. Only root can see them.
+    fn has_legacy_tables(&self, family: &str) -> bool;
+    fn run(&self, command: &str) -> Result<String, Failure>;
+}
+
+impl Ruleset {
+    pub fn read() -> Self {
+        Self::default().read_again()
+    }
+
+    /// Returns the present rules. If a program fails, its previous rules stay, so that no service changes
+    /// its path because of the failure.
+    pub fn read_again(self) -> Self {
+        self.read_from(&ThisHost)
+    }
+
+    fn read_from(self, host: &impl Host) -> Self {
+        let mut reader = Reader {
+            host,
+            previous: self.by_command,
+            ruleset: Self::default(),
+        };
+        let mut printed = reader.read_iptables("ip");
+        printed.extend(reader.read_iptables("ip6"));
+        reader.read_nftables(&printed);
+        let mut ruleset = reader.ruleset;
+        ruleset.tables = Arc::new(ruleset.by_command.values().flatten().cloned().collect());
+        ruleset
+    }
+}
+
+struct Reader<'a, H> {
+    host: &'a H,
+    previous: BTreeMap<String, Vec<Table>>,
+    ruleset: Ruleset,
+}
+
+impl<H: Host> Reader<'_, H> {
+    /// Reads both variants of iptables. Returns the tables of nftables that were printed, each with
+    /// whether it was complete.
+    fn read_iptables(&mut self, family: &str) -> BTreeMap<String, bool> {
+        let mut printed = BTreeMap::new();
+        let command = format!("{family}tables-save");
+        let output = self.host.run(&command);
+        // In older versions, the listing itself does not name the variant.
+        let is_nft = output.is_ok()
+            && self
+                .host
+                .run(&format!("{command} --version"))
+                .is_ok_and(|version| version.contains("nf_tables"));
+        let has_read_legacy = output.is_ok() && !is_nft;
+        match output {
+            Ok(text) => {
+                let tables = iptables::parse(&text, family);
+                if is_nft {
+                    let is_complete = iptables::is_complete(&text);
+                    printed.extend(tables.iter().map(|table| (table.name.clone(), is_complete)));
+                }
+                self.add(&command, tables);
+            }
+            Err(Failure::Missing) => {}
+            // For example, it is iptables-legacy, which needs root.
+            Err(failure) => self.fail(&command, &failure),
+        }
+        if !has_read_legacy && self.host.has_legacy_tables(family) {
+            let command = format!("{family}tables-legacy-save");
+            match self.host.run(&command) {
+                Ok(text) => self.add(&command, iptables::parse(&text, family)),
+                Err(failure) => self.fail(&command, &failure),
+            }
+        }
+        printed
+    }
+
+    fn read_nftables(&mut self, printed: &BTreeMap<String, bool>) {
+        let names = match self.host.nftables() {
+            Ok(names) if names.is_empty() => return,
+            Ok(names) => names,
+            Err(error) => return self.fail(NFT, &Failure::Io(error)),
+        };
+        let is_printed = |name: &str| printed.contains_key(name);
+        let parse = |text: String| nftables::parse(&text, &is_printed).ok_or(Failure::Format);
+        match self.host.run(NFT).and_then(parse) {
+            Ok(mut tables) => {
+                // Some versions of `nft` print a wrong flag for a dormant table.
+                tables.retain(|table| names.contains(&table.name));
+                self.add(NFT, tables);
+            }
+            Err(_) if names.iter().all(|name| printed.get(name) == Some(&true)) => {}
+            Err(failure) => self.fail(NFT, &failure),
+        }
+    }
+
+    fn add(&mut self, command: &str, mut tables: Vec<Table>) {
+        self.ruleset.filters_input |= tables.iter().any(Table::filters_input);
+        tables.iter_mut().for_each(Table::retain_changes);
+        // A bridge can block clients, but its other rules are about frames.
+        tables.retain(|table| !table.chains.is_empty() && !table.name.starts_with("bridge "));
+        self.ruleset.by_command.insert(command.to_owned(), tables);
+    }
+
+    fn fail(&mut self, command: &str, failure: &Failure) {
+        let subject = match (failure, command.split_once(' ')) {
+            (Failure::Missing, Some((program, _))) => program,
+            _ => command,
+        };
+        self.ruleset.failures.push(format!("`{subject}` {failure}"));
+        self.ruleset
+            .by_command
+            .extend(self.previous.remove_entry(command));
+    }
+}
+
+struct ThisHost;
+
+impl Host for ThisHost {
+    fn nftables(&self) -> io::Result<BTreeSet<String>> {
+        let any_family = [0; 4];
+        netlink::list(NETFILTER, NFT_MSG_GETTABLE, &any_family, parse_table)
+            .map(BTreeSet::from_iter)
+    }
+
+    fn has_legacy_tables(&self, family: &str) -> bool {
+        let names = fs::read(format!("/proc/thread-self/net/{family}_tables_names"));
+        names.is_ok_and(|names| !names.is_empty())
+    }
+
+    fn run(&self, command: &str) -> Result<String, Failure> {
+        programs::run(command, TIMEOUT)
+    }
+}
+
+/// Returns the name of a table, unless it is empty, dormant or of another family.
+fn parse_table(message: &[u8]) -> Option<String> {
+    let family = match i32::from(*message.first()?) {
+        libc::NFPROTO_INET => "inet",
+        libc::NFPROTO_IPV4 => "ip",
+        libc::NFPROTO_IPV6 => "ip6",
+        libc::NFPROTO_BRIDGE => "bridge",
+        _ => return None,
     };
-    run_without_open_files(|| COMMANDS.map(run)).unwrap_or_default()
-}
-
-/// Runs `task` in a thread in which only the standard streams are open, and none of the agent's
-/// other files. Returns `None` if the thread cannot be started.
-///
-/// Until a child process has started its command, it has copies of its thread's open files. If the
-/// agent was killed at that moment, the admin socket and the lock of the pins would stay in use.
-fn run_without_open_files<T: Send>(task: impl FnOnce() -> T + Send) -> Option<T> {
-    thread::scope(|scope| {
-        let thread = thread::Builder::new().name("firewall".to_owned());
-        let thread = thread.spawn_scoped(scope, move || {
-            block_signals();
-            // If this fails, the commands still work.
-            // SAFETY: this thread gets its own table of open files, so the files stay open in all
-            // other threads. It does not own any of them.
-            unsafe {
-                libc::syscall(
-                    libc::SYS_close_range,
-                    FIRST_FILE,
-                    libc::c_uint::MAX,
-                    libc::CLOSE_RANGE_UNSHARE,
-                );
-            }
-            task()
-        });
-        thread.ok()?.join().ok()
-    })
-}
-
-/// Keeps the agent's signals away from the calling thread. Their handler wakes the main loop through
-/// a pipe, so a signal would be lost in a thread that has closed this pipe.
-///
-/// The commands inherit the blocked signals. They end by themselves, and SIGKILL still works.
-fn block_signals() {
-    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
-    signals.thread_block().expect("these signals exist");
-}
-
-/// Returns true if a packet for this host can reach a verdict that blocks it.
-fn can_block(chains: &Chains<'_>) -> bool {
-    let roots = chains.keys().filter(|&&(_, chain)| chain == INPUT);
-    let (mut pending, mut seen) = (Vec::from_iter(roots.copied()), HashSet::new());
-    while let Some((table, target)) = pending.pop() {
-        if matches!(target, "drop" | "reject" | "DROP" | "REJECT") {
-            return true;
-        }
-        if seen.insert((table, target)) {
-            let targets = chains.get(&(table, target)).into_iter().flatten();
-            pending.extend(targets.map(|&next| (table, next)));
-        }
-    }
-    false
-}
-
-/// Returns the words of a line, without its quoted strings.
-fn words(line: &str) -> Vec<&str> {
-    let parts = line.split('"').step_by(2);
-    let words = parts.flat_map(|part| part.split([' ', '\t', ',', ';']));
-    words.filter(|word| !word.is_empty()).collect()
-}
-
-fn parse_nftables(rules: &str) -> Chains<'_> {
-    let (mut chains, mut table, mut chain) = (Chains::new(), "", "");
-    for line in rules.lines() {
-        let words = words(line);
-        match words[..] {
-            ["table", ..] => table = line,
-            ["chain" | "map" | "set", name, "{"] => chain = name,
-            ["type", _, "hook", "input", ..] if !table.starts_with("table arp") => {
-                chains.entry((table, INPUT)).or_default().push(chain);
-            }
-            _ => {}
-        }
-        let targets = chains.entry((table, chain)).or_default();
-        // Any other word is the name of no chain.
-        targets.extend(words.iter().map(|word| word.trim_start_matches('@')));
-    }
-    chains
-}
-
-fn parse_iptables(rules: &str) -> Chains<'_> {
-    let (mut chains, mut table) = (Chains::new(), "");
-    for line in rules.lines() {
-        let (chain, targets) = match words(line)[..] {
-            [name] if name.starts_with('*') => {
-                table = name;
-                continue;
-            }
-            [chain, policy, _] if chain.starts_with(':') => (&chain[1..], vec![policy]),
-            ["-A", chain, ref rule @ ..] => (chain, rule.to_vec()),
-            _ => continue,
-        };
-        chains.entry((table, chain)).or_default().extend(targets);
-    }
-    chains
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs::{self, File};
-    use std::os::fd::AsRawFd as _;
-
-    use super::*;
-
-    #[test]
-    fn the_thread_without_open_files_handles_no_signal_of_the_agent() {
-        let blocked = run_without_open_files(|| SigSet::thread_get_mask().unwrap()).unwrap();
-        for signal in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP] {
-            assert!(blocked.contains(signal), "{signal}");
-            assert!(!SigSet::thread_get_mask().unwrap().contains(signal));
-        }
-    }
-
-    #[test]
-    fn commands_are_started_without_the_open_files_of_the_agent() {
-        let file = File::open("/dev/null").unwrap();
-        let path = format!("/proc/thread-self/fd/{}", file.as_raw_fd());
-        let is_open = || fs::exists(&path).unwrap();
-        assert!(is_open());
-        assert_eq!(run_without_open_files(is_open), Some(false));
-        assert!(is_open());
-    }
-
-    #[test]
-    fn only_nftables_rules_that_can_block_input_count() {
-        let blocks = |policy: &str, rule: &str| {
-            let rules = format!(
-                "table inet t {{
-                    map ports {{
-                        elements = {{ 22 : accept, 5432 : drop }}
-                    }}
-                    chain in {{
-                        type filter hook input priority filter + 10; policy {policy};
-                        {rule}
-                    }}
-                    chain through {{
-                        type filter hook forward priority filter; policy drop;
-                    }}
-                    chain bans {{
-                        ip saddr @banned reject with icmp port-unreachable
-                    }}
-                    chain loop {{
-                        jump loop
-                    }}
-                }}"
-            );
-            can_block(&parse_nftables(&rules))
-        };
-        assert!(blocks("drop", ""));
-        for rule in ["tcp dport 1 drop", "goto bans", "tcp dport vmap @ports"] {
-            assert!(blocks("accept", rule), "{rule}");
-        }
-        for rule in ["", "jump loop", "accept comment \"never drop\""] {
-            assert!(!blocks("accept", rule), "{rule}");
-        }
-    }
-
-    #[test]
-    fn only_iptables_rules_that_can_block_input_count() {
-        let blocks = |policy: &str, rule: &str| {
-            let rules = format!(
-                "*filter\n:INPUT {policy} [0:0]\n:FORWARD DROP [0:0]\n:f2b-sshd - [0:0]\n{rule}\n\
-                 -A f2b-sshd -s 192.0.2.1/32 -j REJECT\nCOMMIT"
-            );
-            can_block(&parse_iptables(&rules))
-        };
-        assert!(blocks("DROP", ""));
-        assert!(blocks("ACCEPT", "-A INPUT -p tcp -j f2b-sshd"));
-        assert!(!blocks("ACCEPT", "-A FORWARD -j f2b-sshd"));
-    }
+    let attribute = |kind| netlink::attribute(message.get(4..)?, kind);
+    let number = |kind| u32_at(attribute(kind)?, 0).map(u32::from_be);
+    let is_dormant = number(NFTA_TABLE_FLAGS)? & NFT_TABLE_F_DORMANT != 0;
+    let is_empty = number(NFTA_TABLE_USE)? == 0;
+    let name = String::from_utf8_lossy(attribute(NFTA_TABLE_NAME)?);
+    (!is_dormant && !is_empty).then(|| format!("{family} {}", name.trim_end_matches('\0')))
 }

@@ -1,111 +1,120 @@
-//! Reads the host's IPsec policies. Only their selectors matter, which have a fixed layout in
-//! `linux/xfrm.h`.
+//! Reads the host's IPsec policies. Their layout is `xfrm_userpolicy_info` in `linux/xfrm.h`.
 
 use std::io;
 use std::net::IpAddr;
-use std::time::Duration;
 
 use ipnet::IpNet;
-use lb_engine::{HostRule, RuleEnd, RuleKind};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, sockopt};
+use lb_engine::host_rules::{Condition, Effect, End, Hook, Ranges, Rule, RuleKind, Table, Test};
+use rustix::net::netlink::XFRM;
 
-const XFRM_MSG_NEWPOLICY: u16 = 0x13;
+use super::netlink;
+use crate::network::sock_diag::{u16_at, u32_at};
+
 const XFRM_MSG_GETPOLICY: u16 = 0x15;
 const XFRM_POLICY_IN: u8 = 0;
 const XFRM_POLICY_OUT: u8 = 1;
 const XFRM_POLICY_BLOCK: u8 = 1;
+const XFRM_POLICY_TYPE_SUB: u8 = 1;
 const XFRMA_TMPL: u16 = 5;
+const XFRMA_SEC_CTX: u16 = 8;
+const XFRMA_POLICY_TYPE: u16 = 16;
 const XFRMA_MARK: u16 = 21;
 const XFRMA_IF_ID: u16 = 31;
-/// The sizes of `nlmsghdr` and `xfrm_userpolicy_info`.
-const HEADER: usize = 16;
-const POLICY: usize = 168;
 
-/// Returns the policies that can apply to the TCP connections of this host.
+/// The offsets of the address, the port and the prefix length of each end.
+const ENDS: [(End, usize, usize, usize); 2] =
+    [(End::Destination, 0, 32, 42), (End::Source, 16, 36, 43)];
+const FAMILY: usize = 40;
+const PROTOCOL: usize = 44;
+const IFINDEX: usize = 48;
+const PRIORITY: usize = 152;
+const DIRECTION: usize = 160;
+const ACTION: usize = 161;
+const ATTRIBUTES: usize = 168;
+
+struct Policy {
+    hook: Hook,
+    /// The lowest number wins.
+    priority: u32,
+    rule: Rule,
+}
+
+/// Returns the policies that can apply to the TCP connections of this host, with a chain for each
+/// direction.
 ///
 /// # Errors
-/// The kernel has no IPsec, or the process lacks `CAP_NET_ADMIN`.
-pub(super) fn read_policies() -> io::Result<Vec<HostRule>> {
-    let socket = rustix::net::socket_with(
-        AddressFamily::NETLINK,
-        SocketType::RAW,
-        SocketFlags::CLOEXEC,
-        Some(netlink::XFRM),
-    )?;
-    sockopt::set_socket_timeout(
-        &socket,
-        sockopt::Timeout::Recv,
-        Some(Duration::from_secs(1)),
-    )?;
-    let flags = (libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16;
-    let request: [&[u8]; 4] = [
-        &(HEADER as u32).to_ne_bytes(),
-        &XFRM_MSG_GETPOLICY.to_ne_bytes(),
-        &flags.to_ne_bytes(),
-        &[0; 8],
-    ];
-    rustix::net::send(&socket, &request.concat(), SendFlags::empty())?;
-    let (mut buffer, mut rules) = (vec![0; 32 << 10], Vec::new());
-    loop {
-        let (length, _) = rustix::net::recv(&socket, &mut buffer[..], RecvFlags::empty())?;
-        let mut messages = &buffer[..length];
-        while let Some((length, kind)) = bytes(messages, 0).zip(bytes(messages, 4)) {
-            let length = (u32::from_ne_bytes(length) as usize).max(HEADER);
-            match u16::from_ne_bytes(kind) {
-                XFRM_MSG_NEWPOLICY => rules.extend(messages.get(HEADER..length).and_then(parse)),
-                kind if i32::from(kind) == libc::NLMSG_DONE => return Ok(rules),
-                _ => return Err(io::ErrorKind::PermissionDenied.into()),
-            }
-            messages = messages
-                .get(length.next_multiple_of(4)..)
-                .unwrap_or_default();
-        }
+/// The process lacks `CAP_NET_ADMIN`, or cannot open a socket.
+pub(super) fn read_policies() -> io::Result<Table> {
+    let mut policies = netlink::list(XFRM, XFRM_MSG_GETPOLICY, &[], parse)?;
+    // With the same priority, the kernel's choice depends on their age, so a bypass does not count.
+    policies.sort_by_key(|policy| (policy.priority, policy.rule.effect == Effect::Accept));
+    let mut table = Table::default();
+    for Policy { hook, rule, .. } in policies {
+        let chain = table.chains.entry(format!("{hook:?}")).or_default();
+        chain.hook = Some(hook);
+        chain.rules.push(rule);
     }
+    table.retain_changes();
+    Ok(table)
 }
 
-fn bytes<const N: usize>(message: &[u8], at: usize) -> Option<[u8; N]> {
-    message.get(at..)?.first_chunk().copied()
-}
-
-fn parse(policy: &[u8]) -> Option<HostRule> {
-    let number = |at| bytes(policy, at).map(u16::from_ne_bytes);
-    let end = |address, port, prefix_length: usize| {
-        let address = match i32::from(number(40)?) {
-            libc::AF_INET => IpAddr::from(bytes::<4>(policy, address)?),
-            _ => IpAddr::from(bytes::<16>(policy, address)?),
-        };
-        let (port, mask) = (u16::from_be(number(port)?), u16::from_be(number(port + 2)?));
-        Some(RuleEnd {
-            networks: vec![
-                IpNet::new(address, *policy.get(prefix_length)?)
-                    .ok()?
-                    .trunc(),
-            ],
-            ports: Vec::from_iter((mask != 0).then_some((port & mask)..=(port | !mask))),
-        })
-    };
-    let (destination, source) = (end(0, 32, 42)?, end(16, 36, 43)?);
-    let ([protocol], [direction, action]) = (bytes(policy, 44)?, bytes(policy, 160)?);
-    let (local, remote) = match direction {
-        XFRM_POLICY_IN => (destination, source),
-        XFRM_POLICY_OUT => (source, destination),
+fn parse(policy: &[u8]) -> Option<Policy> {
+    let attributes = policy.get(ATTRIBUTES..)?;
+    let attribute = |kind| netlink::attribute(attributes, kind);
+    let hook = match policy[DIRECTION] {
+        XFRM_POLICY_IN => Hook::Input,
+        XFRM_POLICY_OUT => Hook::Output,
         _ => return None,
     };
-    let (mut at, mut has_effect) = (POLICY, action == XFRM_POLICY_BLOCK);
-    while let Some((length, kind)) = number(at).zip(number(at + 2)) {
-        match kind {
-            XFRMA_TMPL => has_effect = true,
-            // Such a policy belongs to a tunnel interface or to a firewall rule, which `lb` sees, too.
-            XFRMA_MARK | XFRMA_IF_ID => return None,
-            _ => {}
-        }
-        at += usize::from(length).max(4).next_multiple_of(4);
+    let is_for_tcp = matches!(i32::from(policy[PROTOCOL]), 0 | libc::IPPROTO_TCP);
+    // A policy with an ID belongs to a tunnel interface, whose connections take the proxy anyway.
+    if !is_for_tcp || attribute(XFRMA_IF_ID).is_some() {
+        return None;
     }
-    let is_for_tcp = matches!(i32::from(protocol), 0 | libc::IPPROTO_TCP);
-    (has_effect && is_for_tcp).then_some(HostRule {
-        kind: RuleKind::Ipsec,
-        local,
-        remote,
-        is_certain: true,
+    let mut tests = parse_selector(policy)?;
+    if let Some(mark) = attribute(XFRMA_MARK) {
+        let matches_unmarked = u32_at(mark, 0)? == 0;
+        tests.push(Test::Mark { matches_unmarked });
+    }
+    // A sub-policy applies in addition to the main policy, whatever their priorities are.
+    let is_sub_policy =
+        attribute(XFRMA_POLICY_TYPE).and_then(<[u8]>::first) == Some(&XFRM_POLICY_TYPE_SUB);
+    let is_bypass = policy[ACTION] != XFRM_POLICY_BLOCK && attribute(XFRMA_TMPL).is_none();
+    let has_further_condition = u32_at(policy, IFINDEX)? != 0 || attribute(XFRMA_SEC_CTX).is_some();
+    if is_bypass && (is_sub_policy || has_further_condition) {
+        return None;
+    }
+    Some(Policy {
+        hook,
+        priority: if is_sub_policy {
+            0
+        } else {
+            u32_at(policy, PRIORITY)?
+        },
+        rule: Rule {
+            conditions: tests.into_iter().map(Condition::from).collect(),
+            effect: match is_bypass {
+                true => Effect::Accept,
+                false => Effect::Change(RuleKind::Ipsec),
+            },
+        },
     })
+}
+
+fn parse_selector(policy: &[u8]) -> Option<Vec<Test>> {
+    let is_ipv4 = i32::from(u16_at(policy, FAMILY)?) == libc::AF_INET;
+    let mut tests = vec![Test::IsIpv4(is_ipv4)];
+    for (end, address_at, port_at, prefix_length_at) in ENDS {
+        let address = match is_ipv4 {
+            true => IpAddr::from(*policy[address_at..].first_chunk::<4>()?),
+            false => IpAddr::from(*policy[address_at..].first_chunk::<16>()?),
+        };
+        let network = IpNet::new(address, policy[prefix_length_at]).ok()?;
+        tests.push(Test::Address(end, Ranges::of_network(network)));
+        let port = u16::from_be(u16_at(policy, port_at)?);
+        let mask = u16::from_be(u16_at(policy, port_at + 2)?);
+        let ports = ((port & mask).into(), (port | !mask).into());
+        tests.push(Test::Port(end, Ranges::from_iter([ports])));
+    }
+    Some(tests)
 }

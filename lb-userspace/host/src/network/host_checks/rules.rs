@@ -1,116 +1,193 @@
 //! Reports the rules of the host that the kernel path would bypass.
 
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use lb_api::Concern;
 use lb_config::{Config, Firewall, Mode};
-use lb_engine::{Event, HostRule};
-use tokio::sync::mpsc;
+use lb_engine::Event;
+use lb_engine::host_rules::{
+    AttachedNic, Finding, HostRules, ServiceFindings, Side, Table, describe_findings,
+};
+use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
-use super::{CHECK_INTERVAL, FIREWALL_PAUSE_FACTOR, firewall, ipsec, packet_rules};
-use crate::network::nics::Nics;
+use super::firewall::Ruleset;
+use super::{CHECK_INTERVAL, FIREWALL_PAUSE_FACTOR, ipsec};
+use crate::network::default_interfaces;
+use crate::network::next_hops::route_to_client;
+use crate::network::nics::{Coverage, NicUpdates, Nics};
 
 /// Plain text can leave the host for this long after a new policy.
 const IPSEC_INTERVAL: Duration = Duration::from_millis(500);
 
-fn read_firewall(interfaces: &[String]) -> Vec<HostRule> {
-    let texts = firewall::list_rules();
-    texts
-        .iter()
-        .flat_map(|text| packet_rules::parse(text, interfaces))
-        .collect()
-}
+/// The longest pause between two reads of the firewall, as after a program that has hung.
+const FIREWALL_PAUSE_MAX: Duration = Duration::from_secs(600);
 
 /// Sends the rules to `events` after each change. The IPsec policies are sent before this returns, so
 /// that the engine has them before the first route.
-pub fn watch_rules(config: &Config, events: mpsc::Sender<Event>) {
-    let (interfaces, reads_firewall) = (
-        config.interfaces.clone(),
-        config.firewall != Some(Firewall::Bypass),
-    );
+pub fn watch_rules(config: &Config, nics: NicUpdates, events: mpsc::Sender<Event>) {
+    let interfaces = config.interfaces.clone();
     // Without a NIC, all connections are sockets of the host.
     if interfaces.is_empty() {
-        return drop(events.try_send(Event::HostRules { rules: Vec::new() }));
-    }
-    let mut policies = ipsec::read_policies().unwrap_or_default();
-    if !policies.is_empty() {
-        // If the channel is full, the task sends them.
-        let _ = events.try_send(Event::HostRules {
-            rules: policies.clone(),
+        let rules = Arc::new(HostRules {
+            is_loaded: true,
+            ..HostRules::default()
         });
+        return drop(events.try_send(Event::HostRules { rules }));
     }
+    let is_bypassed = config.firewall == Some(Firewall::Bypass);
+    let (sender, mut firewall) = watch::channel(is_bypassed.then(Ruleset::default));
+    if !is_bypassed {
+        // A program that hangs must not delay the policies.
+        tokio::spawn(watch_firewall(sender));
+    }
+    let mut policies = ipsec::read_policies();
+    let rules = Arc::new(combine(&policies, None, &nics.borrow(), &interfaces));
+    // If the channel is full, the task sends them.
+    let _ = events.try_send(Event::HostRules { rules });
     tokio::spawn(async move {
-        let (mut reported, mut of_firewall) = (None, (!reads_firewall).then(Vec::new));
-        let (mut search, mut due) = (None, Instant::now());
+        let mut reported = None;
         while !events.is_closed() {
-            if reads_firewall && search.is_none() && due <= Instant::now() {
-                let (interfaces, start) = (interfaces.clone(), Instant::now());
-                search = Some(spawn_blocking(move || {
-                    (read_firewall(&interfaces), start.elapsed())
-                }));
-            }
-            // A command that hangs must not delay the policies.
-            tokio::select! {
-                Some(found) = async { Some(search.as_mut()?.await) } => {
-                    let (rules, took) = found.unwrap_or_default();
-                    (search, of_firewall) = (None, Some(rules));
-                    due = Instant::now() + CHECK_INTERVAL.max(took * FIREWALL_PAUSE_FACTOR);
-                }
-                () = tokio::time::sleep(IPSEC_INTERVAL) => {}
-            }
-            policies = ipsec::read_policies().unwrap_or(policies);
-            let rules =
-                Vec::from_iter(policies.iter().chain(of_firewall.iter().flatten()).cloned());
-            if reported.as_ref() != Some(&rules) && (of_firewall.is_some() || !rules.is_empty()) {
-                reported = Some(rules.clone());
+            let rules = Arc::new(combine(
+                &policies,
+                firewall.borrow().as_ref(),
+                &nics.borrow(),
+                &interfaces,
+            ));
+            if reported.as_ref() != Some(&rules) {
+                reported = Some(Arc::clone(&rules));
                 // This only fails if the main loop has ended.
                 let _ = events.send(Event::HostRules { rules }).await;
             }
+            tokio::select! {
+                Ok(()) = firewall.changed() => {}
+                () = sleep(IPSEC_INTERVAL) => {}
+            }
+            policies = ipsec::read_policies().or(policies);
         }
     });
 }
 
-/// Returns a warning for each service that would bypass a rule.
-pub(super) fn predict(config: &Config, nics: &Nics) -> Vec<Concern> {
+async fn watch_firewall(sender: watch::Sender<Option<Ruleset>>) {
+    while !sender.is_closed() {
+        let start = Instant::now();
+        let previous = sender.borrow().clone().unwrap_or_default();
+        if let Ok(ruleset) = spawn_blocking(move || previous.read_again()).await {
+            sender.send_replace(Some(ruleset));
+        }
+        let pause = start.elapsed() * FIREWALL_PAUSE_FACTOR;
+        sleep(pause.clamp(CHECK_INTERVAL, FIREWALL_PAUSE_MAX)).await;
+    }
+}
+
+fn combine(
+    policies: &io::Result<Table>,
+    firewall: Option<&Ruleset>,
+    nics: &Nics,
+    interfaces: &[String],
+) -> HostRules {
+    let mut rules = HostRules {
+        is_loaded: policies.is_ok() && firewall.is_some(),
+        ..HostRules::default()
+    };
+    if let Some(firewall) = firewall {
+        rules.firewall = Arc::clone(&firewall.tables);
+        rules.failures.clone_from(&firewall.failures);
+    }
+    match policies {
+        Ok(policies) => rules.ipsec.clone_from(policies),
+        Err(error) => rules.failures.push(format!(
+            "the kernel does not list the IPsec policies ({})",
+            error.kind()
+        )),
+    }
+    // Without rules, a new address need not cause an event.
+    if !rules.firewall.is_empty() {
+        rules.nics = attached_nics(nics, interfaces);
+    }
+    rules
+}
+
+fn attached_nics(nics: &Nics, interfaces: &[String]) -> BTreeMap<u32, AttachedNic> {
+    let mut attached = BTreeMap::new();
+    for (&index, nic) in &nics.0 {
+        if nics.coverage(index, interfaces) != Coverage::None {
+            let name = nic.name.clone();
+            let networks = nic.addresses.iter().map(IpNet::trunc).collect();
+            attached.insert(index, AttachedNic { name, networks });
+        }
+    }
+    attached
+}
+
+/// Returns the warnings about rules that an agent with `config` would have. Runs programs, and waits
+/// for them.
+pub async fn predict_rule_concerns(config: &Config, nics: &Nics) -> Vec<Concern> {
     let mut config = config.clone();
     if config.needs_default_interfaces() {
-        let cards = nics.0.values().filter(|nic| nic.is_ethernet);
-        config.interfaces = cards.map(|nic| nic.name.clone()).collect();
+        config.interfaces = default_interfaces::select(&config, nics).await;
         config.has_default_interfaces = true;
     }
-    let mut rules = ipsec::read_policies().unwrap_or_default();
-    if config.firewall != Some(Firewall::Bypass) {
-        rules.extend(read_firewall(&config.interfaces));
+    if nics.named(&config.interfaces).next().is_none() {
+        return Vec::new();
     }
-    let sources = Vec::from_iter(
-        nics.named(&config.interfaces)
-            .flat_map(|(_, nic)| &nic.addresses),
+    let firewall = (config.firewall != Some(Firewall::Bypass)).then(Ruleset::read);
+    let rules = combine(
+        &ipsec::read_policies(),
+        firewall.as_ref(),
+        nics,
+        &config.interfaces,
     );
-    let services = config
+    let mut services = Vec::new();
+    for service in config
         .services
         .values()
-        .filter(|it| it.mode != Mode::Proxy && !sources.is_empty());
-    let mut concerns = Vec::from_iter(services.filter_map(|service| {
-        let servers = &config.pools.get(&service.pool)?.servers;
-        let applies = |rule: &&HostRule| {
-            let mut servers = servers.iter().map(|it| service.server_address(it.address));
-            rule.applies_to_clients(service.listen)
-                || servers.any(|server| {
-                    sources
-                        .iter()
-                        .any(|it| rule.applies_to_server(server, it.addr()))
-                })
-        };
-        let mut bypassed = rules
-            .iter()
-            .filter(|it| !it.is_certain || !config.may_take_proxy(service));
-        Some(
-            bypassed
-                .find(applies)?
-                .warning(service.name.without_address().as_str()),
-        )
-    }));
-    concerns.dedup();
-    concerns
+        .filter(|service| service.mode != Mode::Proxy)
+    {
+        let mut findings = rules.find(Side::Clients(service.listen));
+        let pool = config
+            .pools
+            .get(&service.pool)
+            .filter(|_| !rules.is_empty());
+        for server in pool.into_iter().flat_map(|pool| &pool.servers) {
+            let server = service.server_address(server.address);
+            if let Some(side) = predict_side(server, &config, nics).await {
+                findings.extend(rules.find(side));
+            }
+        }
+        let is_proxied =
+            config.may_take_proxy(service) && findings.iter().any(Finding::moves_service);
+        // The proxy is only worth a warning if it costs the replication.
+        if !is_proxied || config.peers.is_some() {
+            services.push(ServiceFindings {
+                service,
+                is_proxied,
+                findings,
+            });
+        }
+    }
+    describe_findings(&config, &rules, &services)
+}
+
+/// Returns how the kernel path would connect to a server, or `None` if no such packet leaves the host.
+async fn predict_side(server: SocketAddr, config: &Config, nics: &Nics) -> Option<Side> {
+    let route = route_to_client(server.ip()).await?;
+    let (index, nic) = nics
+        .named(&config.interfaces)
+        .find(|&(index, _)| index == route.nic)?;
+    let configured = config.snat.addresses.iter().copied();
+    let own = nic.addresses.iter().map(IpNet::addr);
+    let mut sources = configured.chain(route.source).chain(own);
+    let source = sources.find(|source| source.is_ipv4() == server.is_ipv4())?;
+    Some(Side::Server {
+        server,
+        source,
+        nic: index,
+    })
 }

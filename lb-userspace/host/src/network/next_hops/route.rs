@@ -111,6 +111,8 @@ pub struct ClientRoute {
     pub nic: u32,
     /// True if the client is behind a router.
     pub has_gateway: bool,
+    /// The source address that the host prefers.
+    pub source: Option<IpAddr>,
 }
 
 /// Returns the host's route to `client`, or `None` if there is none or the lookup fails.
@@ -121,6 +123,7 @@ pub async fn route_to_client(client: IpAddr) -> Option<ClientRoute> {
     Some(ClientRoute {
         nic: route.output?,
         has_gateway: route.gateway.is_some(),
+        source: route.source,
     })
 }
 

@@ -1,0 +1,164 @@
+//! Compares one rule with the packets that a connection would have as a socket of the host.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+
+use super::{Chain, Effect, End, Hook, Ranges, Rule, RuleKind, Side, State, Test};
+
+const SYN: u8 = 0x02;
+const ACK: u8 = 0x10;
+
+/// The source ports that Linux selects by default.
+const EPHEMERAL_PORTS: (u128, u128) = (32_768, 60_999);
+
+/// What is known about a connection, except for the address of its remote end.
+#[derive(Clone, Copy)]
+pub(super) struct Connection<'a> {
+    pub side: Side,
+    /// `None` if the NIC is unknown.
+    pub nic: Option<&'a str>,
+    /// False if perhaps no connection uses this NIC.
+    pub is_certain: bool,
+    pub may_be_marked: bool,
+}
+
+/// A typical packet of a connection.
+#[derive(Clone, Copy)]
+pub(super) struct Packet<'a> {
+    connection: Connection<'a>,
+    is_reply: bool,
+    flags: u8,
+    state: State,
+}
+
+impl<'a> Connection<'a> {
+    /// Returns the packets that pass the hook of a chain.
+    pub fn packets(self, chain: &Chain) -> impl Iterator<Item = Packet<'a>> {
+        let packet = |is_reply, flags, state| Packet {
+            connection: self,
+            is_reply,
+            flags,
+            state,
+        };
+        let packets = [
+            packet(false, SYN, State::New),
+            packet(false, SYN, State::Untracked),
+            packet(true, SYN | ACK, State::Established),
+            packet(false, ACK, State::Established),
+            packet(true, ACK, State::Established),
+        ];
+        packets.into_iter().filter(|packet| packet.passes(chain))
+    }
+
+    pub fn local_address(self) -> IpAddr {
+        match self.side {
+            Side::Clients(listen) => listen.ip(),
+            Side::Server { source, .. } => source,
+        }
+    }
+
+    fn is_to_server(self) -> bool {
+        matches!(self.side, Side::Server { .. })
+    }
+}
+
+impl Packet<'_> {
+    /// Returns those of the `remotes` for which the rule can match, and whether all its conditions are
+    /// understood. Returns `None` if it matches for none of them.
+    pub fn compare(&self, rule: &Rule, remotes: &Ranges) -> Option<(Ranges, bool)> {
+        if matches!(rule.effect, Effect::Change(kind) if !self.can_be_changed_by(kind)) {
+            return None;
+        }
+        // What must be encrypted from the host's own address must not leave in plain text from a VIP.
+        let ignores_local_address =
+            rule.effect == Effect::Change(RuleKind::Ipsec) && self.connection.is_to_server();
+        let mut remotes = Cow::Borrowed(remotes);
+        let mut is_understood = rule.effect != Effect::Change(RuleKind::Unknown);
+        for condition in &rule.conditions {
+            match &condition.test {
+                Test::Address(end, addresses) if !self.is_local(*end) => {
+                    remotes = Cow::Owned(match condition.is_negated {
+                        true => remotes.difference(addresses),
+                        false => remotes.intersection(addresses),
+                    });
+                }
+                Test::Address(..) if ignores_local_address => {}
+                test => match self.evaluate(test) {
+                    Some(result) if result == condition.is_negated => return None,
+                    Some(_) => {}
+                    None => is_understood = false,
+                },
+            }
+        }
+        (!remotes.is_empty()).then(|| (remotes.into_owned(), is_understood))
+    }
+
+    /// Returns the result of a test that is not about the remote address, or `None` if it is unknown.
+    fn evaluate(&self, test: &Test) -> Option<bool> {
+        let local_address = self.connection.local_address();
+        Some(match test {
+            Test::Unknown => return None,
+            Test::Constant(result) => *result,
+            Test::IsIpv4(is_ipv4) => local_address.is_ipv4() == *is_ipv4,
+            Test::Address(_, addresses) => addresses.contains(Ranges::number(local_address)),
+            Test::Port(end, ports) => self.has_port(*end, ports),
+            Test::IsLocal(end) => self.is_local(*end),
+            Test::Nic(end, _) if self.is_local(*end) => false,
+            Test::Nic(_, names) => {
+                let nic = self.connection.nic?;
+                names.iter().any(|name| match name.strip_suffix('*') {
+                    Some(prefix) => nic.starts_with(prefix),
+                    None => nic == name,
+                })
+            }
+            Test::State(states) => states.contains(&self.state),
+            Test::IsReply(is_reply) => self.is_reply == *is_reply,
+            Test::Flags { mask, value } => self.flags & mask == *value,
+            Test::Mark { .. } if self.connection.may_be_marked => return None,
+            Test::Mark { matches_unmarked } => *matches_unmarked,
+        })
+    }
+
+    fn has_port(&self, end: End, ports: &Ranges) -> bool {
+        let (Side::Clients(listener)
+        | Side::Server {
+            server: listener, ..
+        }) = self.connection.side;
+        let is_listener = (end == End::Source) == self.is_reply;
+        if is_listener {
+            return ports.contains(listener.port().into());
+        }
+        // A rule for a few of these ports is meant for another service, and only matches by chance.
+        let listed = ports.within(EPHEMERAL_PORTS);
+        let count: u128 = listed.map(|(first, last)| last - first + 1).sum();
+        count > (EPHEMERAL_PORTS.1 - EPHEMERAL_PORTS.0) / 2
+    }
+
+    fn is_outgoing(&self) -> bool {
+        self.connection.is_to_server() != self.is_reply
+    }
+
+    fn is_local(&self, end: End) -> bool {
+        (end == End::Source) == self.is_outgoing()
+    }
+
+    fn passes(&self, chain: &Chain) -> bool {
+        let has_direction = match chain.hook {
+            Some(Hook::Output) => self.is_outgoing() && self.state != State::Untracked,
+            Some(Hook::Prerouting | Hook::Input) => !self.is_outgoing(),
+            None => false,
+        };
+        has_direction && (!chain.is_nat || self.state == State::New)
+    }
+
+    fn can_be_changed_by(&self, kind: RuleKind) -> bool {
+        match kind {
+            RuleKind::Unknown => true,
+            RuleKind::Synproxy => self.flags == SYN && !self.is_outgoing(),
+            _ if self.state == State::Untracked => false,
+            RuleKind::Snat => self.flags == SYN && self.is_outgoing(),
+            RuleKind::Mss => self.flags & SYN != 0,
+            RuleKind::Ipsec | RuleKind::Mark => true,
+        }
+    }
+}
