@@ -19,7 +19,7 @@ use crate::workspace::Workspace;
 type Requirement = (&'static str, &'static str);
 
 /// What the examples require, in addition to [`BENCHMARK_PROGRAMS`].
-const SERVERS: [Requirement; 24] = [
+const SERVERS: [Requirement; 25] = [
     ("redis-server", "redis-server"),
     ("redis-sentinel", "redis-sentinel"),
     ("patroni", "patroni"),
@@ -39,6 +39,7 @@ const SERVERS: [Requirement; 24] = [
     ("openssl", "openssl"),
     ("curl", "curl"),
     ("wrk", "wrk"),
+    ("iptables-legacy", "iptables"),
     (
         "/usr/lib/python3/dist-packages/pysyncobj",
         "python3-pysyncobj",

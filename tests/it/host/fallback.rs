@@ -322,6 +322,33 @@ fn a_rule_that_changes_packets_moves_only_new_connections_to_the_proxy() {
 }
 
 #[test]
+fn a_rule_that_is_not_understood_or_not_read_keeps_the_kernel_path_with_one_note() {
+    privileged!();
+    let builder = Site::builder().hook(Hook::Tc);
+    let mut site = builder.start_with(|configuration| configuration.interfaces.clear());
+    let rules = "table ip own {
+        set far { type ipv4_addr; }
+        chain late { type filter hook postrouting priority 0; ip daddr @far meta mark set 7; }
+    }";
+    firewall::load(site.lab.balancer(), rules).unwrap();
+    let expect_note = |site: &mut Site, note: &str| {
+        site.restart();
+        let status = || site.lb_output(&["status"]);
+        assert!(
+            wait_until(WAIT_TIMEOUT, || status().contains(note)),
+            "{}",
+            status()
+        );
+        assert_eq!(status().matches("may bypass").count(), 1, "{}", status());
+        let _open = connect_by(site, false);
+        site.wait_for_proxied(0);
+    };
+    expect_note(&mut site, "chain late of table ip own");
+    site.balancer.set_variable("PATH", "/no/programs");
+    expect_note(&mut site, "`nft` is not installed");
+}
+
+#[test]
 fn a_client_may_use_one_source_port_for_a_forwarded_port_and_the_real_one() {
     privileged!();
     let (mut site, service) = (Site::builder().hook(Hook::Tc).start(), Family::V4.write());

@@ -9,7 +9,7 @@ use lb_tests::{binaries, privileged};
 
 use super::filters::without_bpf_command;
 
-const BPF_PROG_LOAD: u64 = 5;
+pub(super) const BPF_PROG_LOAD: u64 = 5;
 const BPF_PROG_RUN: u64 = 10;
 
 /// Runs the command after the `wrapper` of the shell. Returns its exit code and all its output.

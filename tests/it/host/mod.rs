@@ -15,6 +15,7 @@ mod pins;
 mod predecessors;
 mod resources;
 mod routes;
+mod rules;
 mod settings;
 mod sharing;
 mod starts;
