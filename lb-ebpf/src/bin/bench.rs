@@ -8,7 +8,7 @@
 //! type.
 //!
 //! `bench_connection_…` does the same with the packets of whole connections, and measures each
-//! packet by itself.
+//! packet by itself. `bench_cycle_v4` sends such packets without reading the clock.
 
 #![no_std]
 #![no_main]
@@ -83,6 +83,8 @@ pub struct Round {
     /// If this is 1, a round only begins when the destination of the previous packet is known. If
     /// it is 0, a CPU may work on several rounds at the same time.
     waits: u64,
+    /// Port of the first flow.
+    port: u64,
 }
 
 /// Whole connections, packet by packet. All fields are 64-bit words: `datapath.rs` of the tests
@@ -99,6 +101,16 @@ pub struct Connection {
     /// When the measured program began with this packet, in nanoseconds, or 0 before the first
     /// packet.
     start: u64,
+}
+
+impl Connection {
+    #[inline(always)]
+    fn advance(&mut self) {
+        self.packet += 1;
+        if self.packet >= self.packets {
+            self.packet = 0;
+        }
+    }
 }
 
 /// One direction of [`bench_rewrite_tc`], in network byte order. `relay.rs` of the benchmarks
@@ -254,6 +266,24 @@ connection_harness!(
     ABORTED
 );
 
+/// Writes the headers of the next IPv4 packet of a connection, and continues with the measured XDP
+/// program.
+#[xdp]
+pub fn bench_cycle_v4(context: XdpContext) -> u32 {
+    let Some(connection) = CONNECTION.get_ptr_mut(0) else {
+        return XDP_ABORTED;
+    };
+    // SAFETY: the element exists as long as the map, and each CPU has its own copy of the map.
+    let connection = unsafe { &mut *connection };
+    connection.advance();
+    if write_headers::<Ipv4>(context.data(), context.data_end(), connection.packet as u32).is_some()
+    {
+        // SAFETY: the context is the one that the kernel called us with.
+        unsafe { MEASURED.tail_call(&context, 0) };
+    }
+    XDP_ABORTED
+}
+
 /// Records how long the previous packet took, and writes the headers of the next packet.
 #[inline(always)]
 fn next_packet<F: Family>(data: usize, end: usize) -> Option<()> {
@@ -266,10 +296,7 @@ fn next_packet<F: Family>(data: usize, end: usize) -> Option<()> {
         // SAFETY: the element exists as long as the map, and only one CPU at a time runs this
         // program.
         unsafe { *TIMES.get_ptr_mut(index as u32)? += 1 };
-        connection.packet += 1;
-        if connection.packet >= connection.packets {
-            connection.packet = 0;
-        }
+        connection.advance();
     }
     read_other_data(connection.cold_lines);
     write_headers::<F>(data, end, connection.packet as u32)?;
@@ -336,9 +363,9 @@ fn write_headers<F: Family>(data: usize, end: usize, index: u32) -> Option<()> {
         }
 
         let flow = next(round);
-        // 16384 ports of each address, from 1024 on, as in the benchmark's `client_address`.
+        // 16384 ports of each address, as in the benchmark's `client_address`.
         let address = (round.address as u32).wrapping_add(flow >> 14);
-        let port = 1024 + (flow & 0x3fff) as u16;
+        let port = (round.port as u16).wrapping_add((flow & 0x3fff) as u16);
         let (address_ptr, port_ptr) = if round.destination == 0 {
             (data + F::SOURCE, data + F::PORTS)
         } else {

@@ -28,6 +28,15 @@ impl Cores {
         Ok(Self { measured, others })
     }
 
+    /// Returns the core of the measurement and another core, or `None` if there is only one.
+    pub fn pair(&self) -> Option<[CpuSet; 2]> {
+        // The first and the last CPU are rarely two threads of one core.
+        let first = (0..CpuSet::MAX_CPU).find(|core| self.others.is_set(*core))?;
+        let mut other = CpuSet::new();
+        other.set(first);
+        (!self.measured.is_set(first)).then_some([self.measured, other])
+    }
+
     /// Runs `work`, and all threads and processes that it starts, on the core of the measurement.
     pub fn on_measured<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         run_on(&self.measured, || {

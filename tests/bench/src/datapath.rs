@@ -42,9 +42,9 @@ pub(super) const PENDING_MAX: u32 = 32_768;
 /// Number of live frames in each batch of the kernel's generator.
 const FRAMES_PER_BATCH: u32 = 64;
 /// Length of the harness's `Round` in 64-bit words: the template, then random state, number of
-/// flows, order, whether the source or the destination varies, first address, and whether each
-/// round waits for the previous round.
-const ROUND_WORDS: usize = TEMPLATE_WORDS + 6;
+/// flows, order, whether the source or the destination varies, first address, whether each round
+/// waits for the previous round, and first port.
+pub(super) const ROUND_WORDS: usize = TEMPLATE_WORDS + 7;
 const TEMPLATE_WORDS: usize = 10;
 /// Largest number of packets in the harness for whole connections.
 const PACKETS_MAX: usize = 16;
@@ -57,6 +57,8 @@ const TIME_STEPS: usize = 1024;
 const CHUNK: u32 = 10_000;
 /// Number of source ports of each client address: see [`client_address`].
 const PORTS: u32 = 1 << 14;
+/// First source port of each client address.
+const FIRST_PORT: u16 = 1024;
 /// First client address with established connections.
 const FIRST_ESTABLISHED_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 0);
 /// First client address for new connections.
@@ -221,7 +223,7 @@ impl<A: BenchFamily> DataPath<A> {
             let from_server = packet.leg == FROM_SERVER;
             let address = if from_server { destination } else { source };
             let order = Order::Sequence(PORTS);
-            let round = round(frame, 0, order, from_server, address);
+            let round = round(frame, 0, order, from_server, (address, FIRST_PORT));
             self.round.set(index, round, 0)?;
         }
         for index in 0..(PACKETS_MAX * TIME_STEPS) as u32 {
@@ -405,6 +407,7 @@ impl<A: BenchFamily> DataPath<A> {
                 FIRST_ESTABLISHED_CLIENT
             }
         };
+        let first = (first, FIRST_PORT);
         let round = round(packets.frame::<A>(), state, order, at_destination, first);
         self.round.set(0, round, 0)?;
         Ok(())
@@ -432,14 +435,13 @@ impl<A: BenchFamily> DataPath<A> {
 }
 
 /// Returns the harness's `Round` for packets with the headers of `frame`. The source address and
-/// port vary, or those of the destination if `at_destination` is set. The addresses start at
-/// `first`.
-fn round(
+/// port vary, or those of the destination if `at_destination` is set.
+pub(super) fn round(
     mut frame: Vec<u8>,
     state: u64,
     order: Order,
     at_destination: bool,
-    first: Ipv4Addr,
+    (first_address, first_port): (Ipv4Addr, u16),
 ) -> [u64; ROUND_WORDS] {
     frame.truncate(TEMPLATE_WORDS * 8);
     frame.resize(TEMPLATE_WORDS * 8, 0);
@@ -456,8 +458,9 @@ fn round(
         u64::from(flows),
         u64::from(in_order),
         u64::from(at_destination),
-        u64::from(first.to_bits()),
+        u64::from(first_address.to_bits()),
         u64::from(matches!(order, Order::Random(2..))),
+        u64::from(first_port),
     ]);
     round
 }
@@ -565,7 +568,7 @@ fn connection_flows<A: BenchFamily>(table_state: &TableState, number: u32) -> [E
 /// formula.
 fn client_address(flow: u32) -> (Ipv4Addr, u16) {
     let address = Ipv4Addr::from_bits(FIRST_ESTABLISHED_CLIENT.to_bits() + (flow >> 14));
-    (address, 1024 + (flow & 0x3fff) as u16)
+    (address, FIRST_PORT + (flow & 0x3fff) as u16)
 }
 
 /// Passes the program `name` to the kernel.

@@ -44,8 +44,8 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
     let options = &cli.options;
     match bench {
         Bench::Micro => match (&options.builds[..], options.katran.as_deref()) {
-            ([], None) => micro::run(effort),
-            (builds, katran) => realistic::run(effort, builds, katran),
+            ([], None) if options.cases.is_empty() => micro::run(effort),
+            (builds, katran) => realistic::run(effort, builds, katran, &options.cases),
         },
         Bench::E2e => e2e::run(effort, &options.ways, &options.loads, &options.builds),
         Bench::Databases => databases::run(effort, &cli.out),

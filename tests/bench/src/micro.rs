@@ -83,7 +83,7 @@ impl Plan {
 pub fn run(effort: Effort) -> Result<Vec<Row>> {
     let mut rows = in_new_namespace(|| measure_family::<Ipv4>(effort))?;
     rows.extend(in_new_namespace(|| measure_family::<Ipv6>(effort))?);
-    rows.extend(realistic::run(effort, &[], None)?);
+    rows.extend(realistic::run(effort, &[], None, &[])?);
     rows.extend(program_sizes()?);
     rows.extend(connect_cost::run(effort)?);
     Ok(rows)

@@ -31,6 +31,10 @@ pub struct Options {
     /// leaves out the rows that cannot be compared.
     #[arg(long, value_name = "OBJECT", value_parser = parse_file)]
     pub katran: Option<PathBuf>,
+    /// Only for micro: measure only the cases in turns that have TEXT in their name, such as
+    /// "two cores", "ipip" or "1k".
+    #[arg(long = "case", value_name = "TEXT")]
+    pub cases: Vec<String>,
     /// Only for failover: run only this scenario.
     #[arg(long = "scenario", value_name = "SCENARIO")]
     pub scenarios: Vec<Scenario>,

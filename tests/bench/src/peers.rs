@@ -234,17 +234,26 @@ fn lb(lab: &Lab, way: Way, settings: LbSettings<'_>, top: &str) -> Result<Runnin
     };
     let servers: Vec<Ipv4Addr> = (1..=count).map(address::node).collect();
     add_addresses(lab.node(1), &servers[1..])?;
-    let balancer = start_lb(lab, settings.program, top, way.client_target(), &servers)?;
+    let balancer = start_lb(
+        lab,
+        settings.program,
+        top,
+        way.client_target(),
+        &servers,
+        "",
+    )?;
     Ok(Running::Lb(Box::new(balancer)))
 }
 
 /// Starts `lb` with the settings `top` and one service, and waits until it uses all `servers`.
+/// `service` has further keys of the service.
 pub(crate) fn start_lb(
     lab: &Lab,
     program: Option<&Path>,
     top: &str,
     listen: SocketAddrV4,
     servers: &[Ipv4Addr],
+    service: &str,
 ) -> Result<Balancer> {
     let entry = |address| format!("{{ name = \"{address}\", address = \"{address}:{PORT}\" }}");
     let entries = servers.iter().map(entry).collect::<Vec<_>>().join(", ");
@@ -258,6 +267,7 @@ listen = "{listen}"
 pool = "bench"
 route = "any"
 algorithm = "maglev"
+{service}
 "#
     );
     let mut balancer = Balancer::with_configuration(lab, &toml)?;

@@ -130,6 +130,28 @@ fn bench_micro_writes_rows_with_all_fields() {
 }
 
 #[test]
+fn bench_micro_compares_two_cores_with_a_control() {
+    privileged!();
+    let run = |case: &str| realistic::run(Effort::Smoke, &[], None, &[case.to_owned()]);
+    let error = run("three cores").expect_err("there is no such case");
+    assert!(error.to_string().contains("\"two cores\""), "{error}");
+
+    let rows = run("two cores").expect("the benchmark runs");
+    if std::thread::available_parallelism().is_ok_and(|cores| cores.get() < 2) {
+        println!("SKIPPED: the machine has only one core");
+        return;
+    }
+    assert!(rows.iter().all(|row| row.name.starts_with("two cores")));
+    for load in ["established packets", "short connections"] {
+        let name = format!("two cores, {load}: gain");
+        let row = rows.iter().find(|row| row.name == name && row.path == "lb");
+        let row = row.unwrap_or_else(|| panic!("no row {name} in {rows:#?}"));
+        assert_eq!(row.ratio_to.as_deref(), Some("lb, nothing shared"));
+        assert!(row.ratio.is_some_and(|ratio| ratio > 0.0), "{row:?}");
+    }
+}
+
+#[test]
 fn bench_failover_compares_all_ways_to_the_primary_of_patroni() {
     privileged!();
     let programs = [
@@ -270,7 +292,7 @@ fn bench_e2e_and_micro_run_another_build_beside_this_one() {
     };
     let ways = ["lb tc".to_owned()];
     let run_e2e = |builds| e2e::run(Effort::Smoke, &ways, &[Load::Connections], builds);
-    let run_micro = |builds| realistic::run(Effort::Smoke, builds, None);
+    let run_micro = |builds| realistic::run(Effort::Smoke, builds, None, &[]);
 
     let same = build(binaries::find("lb").expect("lb is built"));
     let rows = [run_e2e(&same), run_micro(&same)].map(|rows| rows.expect("the benchmark runs"));
@@ -279,6 +301,7 @@ fn bench_e2e_and_micro_run_another_build_beside_this_one() {
         ("connections", "lb tc"),
         ("100 servers, 1k connections: reply", "lb"),
         ("100 servers, 1k connections: first ACK", "lb"),
+        ("100 servers, ipip, 1k connections: SYN", "lb"),
         (
             "100 servers, 1k connections, 16 source addresses: SYN",
             "lb",

@@ -1,5 +1,5 @@
-//! Lets a real agent load and configure its XDP program, for a service with many servers. So the
-//! benchmark does not depend on the maps of a build, and can compare any two builds.
+//! Lets a real agent load and configure its XDP program. So the benchmark does not depend on the
+//! maps of a build, and can compare any two builds.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
@@ -12,18 +12,34 @@ use lb_lab::balancer::Hook;
 use lb_lab::lab::{Lab, NIC, Namespace};
 use serde_json::Value;
 
-use super::program::{Program, SERVERS, server};
+use super::program::{Mode, Program, server, source};
 use crate::peers::{PORT, Way, add_addresses, start_lb};
 
+/// The configuration of an agent.
+#[derive(Debug, Clone, Copy)]
+pub struct Settings {
+    pub mode: Mode,
+    /// Number of servers.
+    pub servers: u8,
+    /// Number of source addresses.
+    pub sources: u8,
+    /// Size of the connection table.
+    pub connections: u32,
+}
+
 /// Returns the program of an agent that has ended, so that its sweeps do not disturb the
-/// measurement. `binary` selects another build, and `connections` is the limit of the table.
-pub fn load(binary: Option<&Path>, sources: u8, connections: u32) -> Result<Program> {
+/// measurement. `binary` selects another build.
+pub fn load(binary: Option<&Path>, settings: Settings) -> Result<Program> {
+    let Settings {
+        mode,
+        servers,
+        sources,
+        connections,
+    } = settings;
     let way = Way::Lb(Hook::Generic);
     let lab = Lab::new(&way.spec())?;
-    let sources: Vec<_> = (0..sources)
-        .map(|n| Ipv4Addr::new(10, 87, 0, 231 + n))
-        .collect();
-    let servers: Vec<_> = (0..SERVERS).map(server).collect();
+    let sources: Vec<_> = (0..sources).map(source).collect();
+    let servers: Vec<_> = (0..servers).map(server).collect();
     add_addresses(lab.balancer(), &sources)?;
     add_addresses(lab.node(1), &servers)?;
     // The checks only connect, so the backlog of a listener without a thread is enough.
@@ -39,7 +55,11 @@ cgroup = "none"
 limits = {{ connections = {connections} }}
 snat = {{ addresses = {sources:?} }}"#
     );
-    start_lb(&lab, binary, &top, way.client_target(), &servers)?.kill()?;
+    let service = match mode {
+        Mode::Nat => "",
+        Mode::Ipip => r#"mode = "ipip""#,
+    };
+    start_lb(&lab, binary, &top, way.client_target(), &servers, service)?.kill()?;
     let nic = describe_nic(lab.balancer())?;
     let id = nic["xdp"]["prog"]["id"].as_u64();
     let info = loaded_programs()
@@ -49,7 +69,7 @@ snat = {{ addresses = {sources:?} }}"#
     let xdp = Xdp::from_program_info(info, "lb".into(), XdpAttachType::Interface)?;
     let index = nic["ifindex"].as_u64().context("the NIC has no index")?;
     let macs = [mac(&nic)?, mac(&describe_nic(lab.node(1))?)?];
-    Ok(Program::in_lab(xdp, lab, index.try_into()?, macs))
+    Ok(Program::in_lab(xdp, lab, index.try_into()?, macs, mode))
 }
 
 fn describe_nic(host: &Namespace) -> Result<Value> {

@@ -1,20 +1,24 @@
 //! The rows of `micro` with a realistic service: 100 servers, a Maglev table, and source ports that
-//! are in use. This build of `lb`, other builds and Katran take [`turns`].
+//! are in use. This build of `lb`, other builds and Katran take [`turns`]. The rows for two cores
+//! also get their programs from real agents.
 
 mod agent;
 mod katran;
 mod program;
+mod scaling;
+mod sender;
 
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use aya::Ebpf;
 use lb_lab::lab::join_result;
 use lb_lab::wait::interrupted;
 
-use self::program::{Packet, Program};
+use self::agent::Settings;
+use self::program::{Mode, Packet, Program, SERVERS};
 use super::Effort;
 use super::cores::Cores;
 use super::micro::{BENCH, format_count};
@@ -42,6 +46,7 @@ const PACKETS: [(Packet, &str); 6] = [
 /// The state of the tables.
 #[derive(Debug, Clone, Copy)]
 struct Case {
+    mode: Mode,
     connections: u32,
     /// Number of source addresses of `lb`. Katran has no source addresses.
     sources: u8,
@@ -51,42 +56,114 @@ impl Case {
     /// Returns false for rows that would only repeat those of another case.
     fn has_row(self, packet: Packet) -> bool {
         match packet {
-            Packet::OneConnection => self.sources == 1 && self.connections <= 1000,
             Packet::Syn => true,
+            _ if self.mode == Mode::Ipip => packet == Packet::Forward,
+            Packet::OneConnection => self.sources == 1 && self.connections <= 1000,
             _ => self.sources == 1,
         }
     }
 
-    fn row_name(self, packet: &str) -> String {
+    fn name(self) -> String {
         let connections = format_count(self.connections);
-        match self.sources {
-            1 => format!("100 servers, {connections}: {packet}"),
-            sources => format!("100 servers, {connections}, {sources} source addresses: {packet}"),
+        match (self.mode, self.sources) {
+            (Mode::Ipip, _) => format!("100 servers, ipip, {connections}"),
+            (Mode::Nat, 1) => format!("100 servers, {connections}"),
+            (Mode::Nat, sources) => {
+                format!("100 servers, {connections}, {sources} source addresses")
+            }
         }
     }
-}
 
-/// Measures this build, the other `builds`, and Katran's object file.
-pub fn run(effort: Effort, builds: &[Build], katran: Option<&Path>) -> Result<Vec<Row>> {
-    let (rounds, cases): (usize, &[(u32, u8)]) = match effort {
-        Effort::Full => (600, &[(1000, 1), (1_000_000, 1), (1_000_000, 16)]),
-        Effort::Quick => (200, &[(1000, 1), (1_000_000, 1), (1_000_000, 16)]),
-        Effort::Smoke => (2, &[(1000, 1), (1000, 16)]),
-    };
-    // All cases have tables of the same size.
-    let room = cases.iter().map(|case| case.0).max().unwrap_or(0) + SPARE_CONNECTIONS;
-    let mut bench = Ebpf::load(lb_object::BENCH).context("cannot load the empty program")?;
-    let mut empty = Program::load(&mut bench, "bench_pass")?;
-    let mut rows = Vec::new();
-    for &(connections, sources) in cases.iter().take_while(|_| !interrupted()) {
-        let case = Case {
+    fn all(effort: Effort) -> Vec<Self> {
+        let cases: &[_] = match effort {
+            Effort::Full | Effort::Quick => &[
+                (Mode::Nat, 1000, 1),
+                (Mode::Nat, 1_000_000, 1),
+                (Mode::Nat, 1_000_000, 16),
+                (Mode::Ipip, 1000, 1),
+                (Mode::Ipip, 1_000_000, 1),
+            ],
+            Effort::Smoke => &[
+                (Mode::Nat, 1000, 1),
+                (Mode::Nat, 1000, 16),
+                (Mode::Ipip, 1000, 1),
+            ],
+        };
+        let case = |&(mode, connections, sources)| Self {
+            mode,
             connections,
             sources,
         };
-        let mut programs = vec![(THIS_BUILD.to_owned(), agent::load(None, sources, room)?)];
-        for Build { name, program } in builds {
-            let program = agent::load(Some(program), sources, room)?;
-            programs.push((format!("{THIS_BUILD}, {name}"), program));
+        cases.iter().map(case).collect()
+    }
+}
+
+/// The name of a build in the rows, and its program unless it is this build.
+type NamedBuild<'a> = (String, Option<&'a Path>);
+
+/// Measures this build, the other `builds`, and Katran's object file. If there are `filters`, only
+/// measures the cases that have one of them in their name.
+pub fn run(
+    effort: Effort,
+    builds: &[Build],
+    katran: Option<&Path>,
+    filters: &[String],
+) -> Result<Vec<Row>> {
+    let mut cases = Case::all(effort);
+    check_filters(filters, &cases)?;
+    // All cases have tables of the same size.
+    let room = cases.iter().map(|case| case.connections).max().unwrap_or(0) + SPARE_CONNECTIONS;
+    let is_selected =
+        |name: &str| filters.is_empty() || filters.iter().any(|text| name.contains(text));
+    cases.retain(|case| is_selected(&case.name()));
+    let mut all_builds = vec![(THIS_BUILD.to_owned(), None)];
+    for Build { name, program } in builds {
+        all_builds.push((format!("{THIS_BUILD}, {name}"), Some(program.as_path())));
+    }
+    let mut rows = measure_cases(effort, &cases, room, &all_builds, katran)?;
+    if is_selected(scaling::CASE) && !interrupted() {
+        rows.extend(scaling::run(effort, &all_builds)?);
+    }
+    Ok(rows)
+}
+
+fn check_filters(filters: &[String], cases: &[Case]) -> Result<()> {
+    let mut names: Vec<String> = cases.iter().map(|case| case.name()).collect();
+    names.push(scaling::CASE.to_owned());
+    for text in filters {
+        ensure!(
+            names.iter().any(|name| name.contains(text)),
+            "no case has {text:?} in its name; give --case a part of one of {names:?}"
+        );
+    }
+    Ok(())
+}
+
+fn measure_cases(
+    effort: Effort,
+    cases: &[Case],
+    room: u32,
+    builds: &[NamedBuild<'_>],
+    katran: Option<&Path>,
+) -> Result<Vec<Row>> {
+    let rounds = match effort {
+        Effort::Full => 600,
+        Effort::Quick => 200,
+        Effort::Smoke => 2,
+    };
+    let mut bench = Ebpf::load(lb_object::BENCH).context("cannot load the empty program")?;
+    let mut empty = Program::load(&mut bench, "bench_pass")?;
+    let mut rows = Vec::new();
+    for case in cases.iter().take_while(|_| !interrupted()) {
+        let settings = Settings {
+            mode: case.mode,
+            servers: SERVERS,
+            sources: case.sources,
+            connections: room,
+        };
+        let mut programs = Vec::new();
+        for (name, binary) in builds {
+            programs.push((name.clone(), agent::load(*binary, settings)?));
         }
         let mut counters = None;
         if let Some(object) = katran {
@@ -94,10 +171,10 @@ pub fn run(effort: Effort, builds: &[Build], katran: Option<&Path>) -> Result<Ve
             programs.push((KATRAN.to_owned(), program));
             counters = Some(its_counters);
         }
-        fill(&mut programs, connections)?;
+        fill(&mut programs, case.connections)?;
         for (packet, name) in PACKETS.into_iter().filter(|row| case.has_row(row.0)) {
             let times = measure(&mut programs, &mut empty, packet, rounds)?;
-            rows.extend(compare(&case.row_name(name), &times));
+            rows.extend(compare(&format!("{}: {name}", case.name()), &times));
         }
         counters.as_ref().map_or(Ok(()), katran::Counters::check)?;
     }

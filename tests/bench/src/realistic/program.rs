@@ -23,11 +23,24 @@ const XDP_TX: u32 = 3;
 const SYN_OPTIONS: [u8; 20] = [
     2, 4, 5, 180, 4, 2, 8, 10, 0, 0, 0, 1, 0, 0, 0, 0, 1, 3, 3, 7,
 ];
-const FIRST_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 0);
+pub const FIRST_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 0);
 
 /// Returns the address of a server. Numbers start at 0.
 pub fn server(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 87, 0, 131 + number)
+}
+
+/// Returns a source address of `lb`. Numbers start at 0.
+pub fn source(number: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 87, 0, 231 + number)
+}
+
+/// How packets reach the servers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    Nat,
+    /// Through a tunnel, as with Katran.
+    Ipip,
 }
 
 /// A kind of packet that is measured.
@@ -60,6 +73,7 @@ pub struct Program {
     lab: Option<(Lab, u32)>,
     /// The MAC addresses of the balancer and of the servers.
     macs: [MacAddress; 2],
+    mode: Mode,
     connections: Vec<Connection>,
     clients: u32,
     random: Rng,
@@ -78,19 +92,20 @@ impl Program {
         datapath::load(ebpf, name)?;
         let info = ebpf.program(name).context("no such program")?.info()?;
         let xdp = Xdp::from_program_info(info, name.to_owned().into(), XdpAttachType::Interface)?;
-        Ok(Self::new(xdp, None, [BALANCER_MAC, SERVER_MAC]))
+        Ok(Self::new(xdp, None, [BALANCER_MAC, SERVER_MAC], Mode::Ipip))
     }
 
     /// Wraps the program of `lb`, which is attached to the NIC with this index.
-    pub fn in_lab(xdp: Xdp, lab: Lab, nic: u32, macs: [MacAddress; 2]) -> Self {
-        Self::new(xdp, Some((lab, nic)), macs)
+    pub fn in_lab(xdp: Xdp, lab: Lab, nic: u32, macs: [MacAddress; 2], mode: Mode) -> Self {
+        Self::new(xdp, Some((lab, nic)), macs, mode)
     }
 
-    fn new(xdp: Xdp, lab: Option<(Lab, u32)>, macs: [MacAddress; 2]) -> Self {
+    fn new(xdp: Xdp, lab: Option<(Lab, u32)>, macs: [MacAddress; 2], mode: Mode) -> Self {
         Self {
             xdp,
             lab,
             macs,
+            mode,
             connections: Vec::new(),
             clients: 0,
             random: Rng::with_seed(1),
@@ -99,7 +114,35 @@ impl Program {
 
     /// Returns true if the packets of the servers pass the program, too.
     pub fn sees_replies(&self) -> bool {
+        self.mode == Mode::Nat
+    }
+
+    /// Returns true for `lb`. Katran treats all packets after the SYN alike.
+    fn tracks_handshakes(&self) -> bool {
         self.lab.is_some()
+    }
+
+    /// Returns the kernel program.
+    pub fn xdp(&self) -> &Xdp {
+        &self.xdp
+    }
+
+    /// Returns the lab of `lb`.
+    pub fn lab(&self) -> Result<&Lab> {
+        let (lab, _) = self.lab.as_ref().context("the program has no lab")?;
+        Ok(lab)
+    }
+
+    /// Returns the MAC addresses of the balancer and of the servers.
+    pub fn macs(&self) -> [MacAddress; 2] {
+        self.macs
+    }
+
+    /// Returns the `struct xdp_md` for a frame that arrives on the program's NIC.
+    pub fn context_for(&self, frame: &[u8]) -> [[u8; 4]; 6] {
+        let nic = self.lab.as_ref().map_or(0, |(_, nic)| *nic);
+        // data, data_end, data_meta, ingress_ifindex, rx_queue_index, egress_ifindex.
+        [0, frame.len() as u32, 0, nic, 0, 0].map(u32::to_ne_bytes)
     }
 
     /// Establishes this number of connections, each from another client address.
@@ -109,6 +152,8 @@ impl Program {
                 let (connection, _) = program.open()?;
                 if program.sees_replies() {
                     program.send_as_server(&connection, SYN | ACK, 0)?;
+                }
+                if program.tracks_handshakes() {
                     program.send_as_client(&connection, ACK, 0)?;
                 }
                 program.connections.push(connection);
@@ -170,7 +215,7 @@ impl Program {
         if last == Packet::FirstAck {
             total = for_all(&|connection| self.send_as_client(connection, ACK, 0))?;
         }
-        if self.sees_replies() {
+        if self.tracks_handshakes() {
             for_all(&|connection| self.send_as_client(connection, RST, 0))?;
         }
         Ok(total)
@@ -241,10 +286,7 @@ impl Program {
             .options(if flags & SYN == 0 { &[] } else { &SYN_OPTIONS })
             .payload(&[7; 100][..payload])
             .build();
-        let nic = self.lab.as_ref().map_or(0, |(_, nic)| *nic);
-        // `struct xdp_md`: data, data_end, data_meta, ingress_ifindex, rx_queue_index,
-        // egress_ifindex.
-        let context = [0, frame.len() as u32, 0, nic, 0, 0].map(u32::to_ne_bytes);
+        let context = self.context_for(&frame);
         let mut output = [0; 256];
         let run = self.xdp.test_run(TestRunOptions {
             data_in: Some(&frame),
