@@ -2,7 +2,7 @@
 //! binaries in it.
 //!
 //! Each folder tests one feature. The names of its modules, such as `variants` or `extended`, say
-//! when a test runs: see "Tiers" in `CONTRIBUTING.md`.
+//! when a test runs: see "Tiers" in `tests/README.md`.
 
 mod balancing;
 mod bench;
