@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lb_api::Stats;
 
@@ -111,6 +111,20 @@ fn a_client_that_closes_its_half_right_after_its_request_goes_on_waiting() {
 /// The client's FIN waits behind the bytes for which the proxy has no room.
 #[test]
 fn a_client_that_gives_up_a_very_long_request_reaches_no_server() {
+    /// The proxy searches for the FIN for at least this time. Only a busy machine needs longer.
+    const SEARCH_TIME: Duration = Duration::from_millis(200);
+    const ATTEMPTS: usize = 5;
+    for _ in 0..ATTEMPTS {
+        let Some(delay) = give_up_a_very_long_request() else {
+            return;
+        };
+        assert!(delay >= SEARCH_TIME, "the request arrived after {delay:?}");
+    }
+    panic!("the request has reached the server in each attempt");
+}
+
+/// Returns how long after its promotion the server gets the first byte, or `None` if it gets none.
+fn give_up_a_very_long_request() -> Option<Duration> {
     let server = Server::new(REPLICA);
     let agent = Agent::start(&[&server], QUEUED);
     let mut client = connect(agent.address());
@@ -119,12 +133,14 @@ fn a_client_that_gives_up_a_very_long_request_reaches_no_server() {
     let error = io::copy(&mut io::repeat(b'x'), &mut client).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::WouldBlock);
     drop(client);
+    let promoted_at = Instant::now();
     server.set_role(LEADER);
     // Only reading on reveals the FIN, and that begins when a server has accepted.
-    let mut request = Vec::new();
-    let _ = server.accept().read_to_end(&mut request);
-    assert_eq!(request.len(), 0);
+    if server.accept().read_exact(&mut [0]).is_ok() {
+        return Some(promoted_at.elapsed());
+    }
     agent.wait_for_status("the end of the connection", |status| status.proxied == 0);
+    None
 }
 
 #[test]

@@ -139,9 +139,8 @@ fn source_hash_selects_the_same_server_for_all_ports_of_a_client(path: DataPath)
 }
 
 fn affinity_keeps_clients_on_their_server_until_it_expires(path: DataPath) {
-    const AFFINITY: Duration = Duration::from_secs(10);
-    let service = "algorithm = \"source-hash\"\naffinity = \"10s\"";
-    let mut site = site(path, service, [1, 1, 1]);
+    let service = |affinity: &str| format!("algorithm = 'source-hash'\naffinity = '{affinity}'");
+    let mut site = site(path, &service("5m"), [1, 1, 1]);
     add_client_addresses(site.client());
     let initial = servers_by_source(&site);
     assert!(initial.values().any(|&server| server == 3), "{initial:?}");
@@ -158,8 +157,17 @@ fn affinity_keeps_clients_on_their_server_until_it_expires(path: DataPath) {
     site.wait_for_readers(&[1, 2, 3]);
     assert_eq!(servers_by_source(&site), without_n3);
 
-    // After the timeout, the affinity is no longer used.
-    thread::sleep(AFFINITY + Duration::from_millis(500));
+    let set_affinity = |affinity| {
+        let mut configuration = site.configuration.clone();
+        configuration.read_service = service(affinity);
+        site.balancer.write(&configuration).unwrap();
+        site.balancer.reload().unwrap();
+    };
+    // The affinity ends with its timeout, and not with the reload that shortens the timeout.
+    set_affinity("1m");
+    assert_eq!(servers_by_source(&site), without_n3);
+    set_affinity("1s");
+    thread::sleep(Duration::from_millis(1500));
     assert_eq!(servers_by_source(&site), initial);
 }
 

@@ -199,8 +199,8 @@ fn without_a_target_clients_are_reset_or_dropped(path: DataPath) {
     }
 }
 
-/// Returns true if `lb` admits a connection from the calling thread's namespace. `syn_timeout` must
-/// be shorter than the time to the retransmission, so that each attempt sends one SYN.
+/// Returns true if `lb` admits a connection from the calling thread's namespace. Each attempt must
+/// send one SYN, so a long `syn_timeout` needs [`firewall::drop_retransmitted_syns`].
 fn is_admitted(path: DataPath, target: SocketAddr, syn_timeout: Duration) -> bool {
     match path {
         DataPath::Kernel => Connection::open(target, syn_timeout).is_ok(),
@@ -217,27 +217,42 @@ fn a_source_can_open_a_burst_of_connections_and_is_then_limited_to_its_rate(path
         .start_with(|configuration| {
             configuration.read_service = format!("source = {{ rate = {RATE}, burst = {BURST} }}");
         });
-    let try_connections = |client: usize, count: usize| {
-        let target = Family::V4.read();
-        let begun = Instant::now();
-        let connects = site.lab.clients()[client].enter(|| {
-            let open = |_| is_admitted(path, target, Duration::from_millis(100));
-            (0..count).map(open).filter(|&opened| opened).count()
-        });
-        (connects as u64, begun.elapsed())
+    let (clients, target) = (site.lab.clients(), Family::V4.read());
+    for client in clients {
+        firewall::drop_retransmitted_syns(client).unwrap();
+    }
+    let expect_burst = |client: usize| {
+        for number in 1..=BURST {
+            let is_open = clients[client].enter(|| is_admitted(path, target, WAIT_TIMEOUT));
+            assert!(is_open, "connection {number} of client {client}");
+        }
     };
-    let (opened, took) = try_connections(0, 20);
+    let begun = Instant::now();
+    expect_burst(0);
+
+    // Parallel attempts exceed the rate even if each one is slow. A late answer only lowers the
+    // count, for which there is no lower bound.
+    let mut opened = BURST;
+    let is_limited = wait_until(WAIT_TIMEOUT, || {
+        let open = move || is_admitted(path, target, Duration::from_millis(200));
+        let attempts = Vec::from_iter((0..3 * BURST).map(|_| clients[0].background(open)));
+        for attempt in attempts {
+            opened += u64::from(attempt.join().unwrap());
+        }
+        site.balancer.stats().unwrap().packets("source_rate") > 0
+    });
+    let took = begun.elapsed();
     let opened_max = BURST + RATE * took.as_secs() + RATE;
     assert!(
-        (BURST..=opened_max).contains(&opened),
+        is_limited && opened <= opened_max,
         "{opened} connections in {took:?}"
     );
-    assert!(site.balancer.stats().unwrap().packets("source_rate") > 0);
+
     // Other clients have their own limit.
-    assert_eq!(try_connections(1, BURST as usize).0, BURST);
+    expect_burst(1);
     // After a pause, a full burst is possible again.
     thread::sleep(Duration::from_millis(1000 * BURST / RATE));
-    assert_eq!(try_connections(0, BURST as usize).0, BURST);
+    expect_burst(0);
 }
 
 fn the_connection_limit_of_a_source_is_enforced(path: DataPath) {
