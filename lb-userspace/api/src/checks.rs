@@ -4,19 +4,57 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use lb_config::words;
 use serde::{Deserialize, Serialize};
 
 use super::CheckStatus;
 
-/// HAProxy's code for a check that failed because of this host. It says nothing about the server.
-pub const NOT_CHECKED: &str = "SOCKERR";
+words! {
+    /// How a check has ended. The codes are those of HAProxy, except for the last two.
+    pub enum CheckCode {
+        /// The server has accepted the connection, and the check expects no more.
+        Connected = "L4OK",
+        /// The connection was refused, or has failed in the network.
+        ConnectFailed = "L4CON",
+        /// There was no connection before the timeout.
+        ConnectTimeout = "L4TOUT",
+        /// The TLS handshake has succeeded, and the check expects no more.
+        TlsConnected = "L6OK",
+        /// The TLS handshake has failed.
+        TlsFailed = "L6RSP",
+        /// The TLS handshake did not finish before the timeout.
+        TlsTimeout = "L6TOUT",
+        /// The server has sent the expected answer.
+        Answered = "L7OK",
+        /// The answer has an unexpected status.
+        UnexpectedStatus = "L7STS",
+        /// The answer is invalid, or has an unexpected content.
+        UnexpectedAnswer = "L7RSP",
+        /// There was no complete answer before the timeout.
+        AnswerTimeout = "L7TOUT",
+        /// The check has failed because of this host. That says nothing about the server.
+        NotChecked = "SOCKERR",
+        /// The server rejects the login of the check, but may be healthy.
+        LoginRejected = "L7AUTH",
+        /// The server takes no new clients. Its open connections may work.
+        Full = "L7FULL",
+    }
+}
 
-/// The code for a check whose login the server rejects. The server may be healthy.
-pub const LOGIN_REJECTED: &str = "L7AUTH";
+impl CheckCode {
+    /// Returns true if the check got no TCP connection to its server.
+    #[must_use]
+    pub const fn is_connect_failure(self) -> bool {
+        matches!(self, Self::ConnectFailed | Self::ConnectTimeout)
+    }
 
-/// The code for a check that the server rejects because of its connection limit. Its open
-/// connections may work.
-pub const TOO_MANY_CONNECTIONS: &str = "L7FULL";
+    /// Returns true if the check has reached its server. An unexpected answer is enough.
+    #[must_use]
+    pub const fn is_answer(self) -> bool {
+        // With a wrong password, this balancer does not find the leader. Another one may.
+        !self.is_connect_failure() && !matches!(self, Self::NotChecked | Self::LoginRejected)
+    }
+}
 
 /// A cause of a failed check that its code does not show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,10 +71,30 @@ pub enum CheckCause {
 }
 
 impl CheckStatus {
+    /// Returns `code` as a value, or `None` if only the agent of a later release knows it.
+    pub fn known_code(&self) -> Option<CheckCode> {
+        CheckCode::ALL
+            .iter()
+            .copied()
+            .find(|&code| self.has_code(code))
+    }
+
+    /// Returns true if the check has ended with `code`.
+    pub fn has_code(&self, code: CheckCode) -> bool {
+        self.code == code.word()
+    }
+
+    /// Returns true if the check has passed.
+    pub fn has_passed(&self) -> bool {
+        use CheckCode::{Answered, Connected, TlsConnected};
+        matches!(self.known_code(), Some(Connected | TlsConnected | Answered))
+    }
+
     /// Returns true if the check could not find out whether the server is healthy. The detail then
     /// names the cause.
     pub fn is_inconclusive(&self) -> bool {
-        [NOT_CHECKED, LOGIN_REJECTED, TOO_MANY_CONNECTIONS].contains(&self.code.as_str())
+        use CheckCode::{Full, LoginRejected, NotChecked};
+        matches!(self.known_code(), Some(NotChecked | LoginRejected | Full))
     }
 }
 

@@ -31,7 +31,7 @@ pub use change::{
     AcceptRequest, AcceptResponse, Change, ChangeRequest, ChangeResponse, Confirmation,
     PauseRequest, PauseResponse, ResumeRequest,
 };
-pub use checks::{CheckCause, CheckStats, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
+pub use checks::{CheckCause, CheckCode, CheckStats};
 pub use concern::{Concern, NO_CLAIM, Urgency, lasting};
 pub use events::{AgentEvent, EventFilter, EventKind, Events};
 pub use explanation::Explanation;
@@ -47,7 +47,7 @@ pub use peer::{
     Difference, DrainingTarget, LinkFailure, MissingConnections, PeerReport, PeerStatus,
 };
 pub use rate::rate;
-pub use ready::{Fitness, Grade, Standing, is_answer};
+pub use ready::{Fitness, Grade, Standing};
 pub use rebalance::{RebalanceRequest, RebalanceResponse, RebalancedServer};
 use serde::{Deserialize, Serialize};
 pub use sessions::{BusySessions, MovingStatus, OpenWork, SessionQuery};
@@ -519,7 +519,7 @@ impl Role {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CheckStatus {
     /// HAProxy's code: `L4OK`, `L4CON`, `L4TOUT`, `L6OK`, `L6TOUT`, `L6RSP`, `L7OK`, `L7STS`,
-    /// `L7TOUT`, `L7RSP` or `SOCKERR`.
+    /// `L7TOUT`, `L7RSP` or `SOCKERR`. `lb` adds `L7AUTH` and `L7FULL`.
     pub code: String,
     /// Details for people: `503 Service Unavailable`.
     pub detail: String,

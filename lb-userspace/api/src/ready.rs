@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use lb_config::ServiceName;
 use serde::{Deserialize, Serialize};
 
-use super::{LOGIN_REJECTED, NOT_CHECKED, Status, Urgency};
+use super::{Status, Urgency};
 
 /// How well a balancer can serve clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,11 +68,4 @@ impl Status {
         let failure = concerns.find(|concern| concern.urgency == Urgency::Now)?;
         Some(&failure.what)
     }
-}
-
-/// Returns true if a check with this code has reached its server. An unexpected answer is enough.
-#[must_use]
-pub fn is_answer(code: &str) -> bool {
-    // With a wrong password, this balancer does not find the leader. Another one may.
-    !["L4CON", "L4TOUT", NOT_CHECKED, LOGIN_REJECTED].contains(&code)
 }

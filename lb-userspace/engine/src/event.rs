@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use lb_api::Role;
-use lb_api::{CheckCause, LOGIN_REJECTED, NOT_CHECKED, TOO_MANY_CONNECTIONS};
+use lb_api::{CheckCause, CheckCode};
 use lb_common::tables::target::{Hop, TargetId};
 use lb_common::wire::addr::Mac;
 use lb_config::{Config, Host, MemberList, Mode, PoolName, ReplicaTest, ServerKey, ServerName};
@@ -402,21 +402,23 @@ pub enum Outcome {
 impl Outcome {
     /// Returns HAProxy's code for the outcome.
     #[must_use]
-    pub const fn code(self) -> &'static str {
+    pub const fn code(self) -> CheckCode {
         match self {
-            Self::Connected => "L4OK",
-            Self::Answered | Self::LastResort => "L7OK",
-            Self::Refused | Self::ConnectFailed => "L4CON",
-            Self::ConnectTimeout | Self::ServicePortTimeout => "L4TOUT",
-            Self::TlsConnected => "L6OK",
-            Self::TlsFailed => "L6RSP",
-            Self::TlsTimeout => "L6TOUT",
-            Self::UnexpectedStatus => "L7STS",
-            Self::AnswerTimeout => "L7TOUT",
-            Self::UnexpectedContent | Self::InvalidAnswer | Self::Closed => "L7RSP",
-            Self::NotChecked => NOT_CHECKED,
-            Self::LoginRejected | Self::LoginRequired => LOGIN_REJECTED,
-            Self::TooManyConnections | Self::Busy => TOO_MANY_CONNECTIONS,
+            Self::Connected => CheckCode::Connected,
+            Self::Answered | Self::LastResort => CheckCode::Answered,
+            Self::Refused | Self::ConnectFailed => CheckCode::ConnectFailed,
+            Self::ConnectTimeout | Self::ServicePortTimeout => CheckCode::ConnectTimeout,
+            Self::TlsConnected => CheckCode::TlsConnected,
+            Self::TlsFailed => CheckCode::TlsFailed,
+            Self::TlsTimeout => CheckCode::TlsTimeout,
+            Self::UnexpectedStatus => CheckCode::UnexpectedStatus,
+            Self::AnswerTimeout => CheckCode::AnswerTimeout,
+            Self::UnexpectedContent | Self::InvalidAnswer | Self::Closed => {
+                CheckCode::UnexpectedAnswer
+            }
+            Self::NotChecked => CheckCode::NotChecked,
+            Self::LoginRejected | Self::LoginRequired => CheckCode::LoginRejected,
+            Self::TooManyConnections | Self::Busy => CheckCode::Full,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Typical incidents: the first line of `lb status` and `lb top` names the cause and the next step.
 //! The web page shows the same message.
 
-use lb_api::{NOT_CHECKED, Stats, Status};
+use lb_api::{Stats, Status};
 use serde_json::{Value, json};
 
 use super::{status, top};
@@ -115,13 +115,13 @@ fn the_first_line_names_the_cause_and_the_next_step() {
         ),
         (
             "this host has no free file descriptors",
-            both_servers_down(NOT_CHECKED, no_files),
+            both_servers_down("SOCKERR", no_files),
             "problem: db-write rejects new connections: no server of db is UP.",
             "lb cannot check the servers: lb has reached its limit of 1024 open files; raise it",
         ),
         (
             "this host has no CA certificates",
-            both_servers_down(NOT_CHECKED, no_ca),
+            both_servers_down("SOCKERR", no_ca),
             "problem: db-write rejects new connections: no server of db is UP.",
             "lb cannot check the servers: this host has no trusted CAs: install ca-certificates",
         ),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use super::{Concern, important_concern, join_names, leader_advice, names_in_pool, note};
-use crate::{CheckCause, CheckStatus, PoolStatus, ServerState, ServerStatus};
+use crate::{CheckCause, CheckCode, CheckStatus, PoolStatus, ServerState, ServerStatus};
 
 /// How to fix a check that lacks valid credentials.
 const CREDENTIALS_FIX: &str = "The server expects credentials: see `login` of its pool or `headers` \
@@ -118,18 +118,22 @@ impl Failure<'_> {
             return unfit.clone();
         }
         // An error of a database has no HTTP status.
-        if check.code == "L7STS" && check.http_status.is_none()
+        if check.has_code(CheckCode::UnexpectedStatus) && check.http_status.is_none()
             || check.cause == Some(CheckCause::NoRole) && reports_no_role(check)
         {
             return "It runs, but cannot serve in this state: see its own status and log."
                 .to_owned();
         }
-        if check.code == "L4CON" && !other_servers.is_empty() {
+        if check.has_code(CheckCode::ConnectFailed) && !other_servers.is_empty() {
             return format!(
                 "No process listens at {address}: start the servers, or check their logs."
             );
         }
-        fix_for_code(&check.code, self.first_code, &address)
+        let first_code = server
+            .first_failure
+            .as_ref()
+            .and_then(CheckStatus::known_code);
+        fix_for_code(check.known_code(), first_code, &address)
     }
 }
 
@@ -229,10 +233,13 @@ pub(super) fn only_leads_elsewhere(
     server: &ServerStatus,
     leaders: &BTreeSet<SocketAddr>,
 ) -> bool {
-    let code = server.check.as_ref().map(|check| check.code.as_str());
+    let code = server.check.as_ref().and_then(CheckStatus::known_code);
     !pool.has_roles
         && leaders.contains(&server.check_address)
-        && matches!(code, Some("L7STS" | "L7RSP"))
+        && matches!(
+            code,
+            Some(CheckCode::UnexpectedStatus | CheckCode::UnexpectedAnswer)
+        )
 }
 
 impl ServerStatus {
@@ -249,44 +256,52 @@ fn obstacle(check: &CheckStatus) -> Option<&str> {
 }
 
 /// Returns true if the server rejects the check, because the token is missing or wrong.
-fn lacks_credentials(check: &CheckStatus) -> bool {
+pub(super) fn lacks_credentials(check: &CheckStatus) -> bool {
     matches!(check.http_status, Some(401 | 403))
 }
 
 /// Returns true if the answer is normal for a server that knows no leader.
 fn reports_no_role(check: &CheckStatus) -> bool {
     let is_error_status = check.http_status >= Some(400);
-    check.code == "L7STS" || (check.cause == Some(CheckCause::NoRole) && !is_error_status)
+    check.has_code(CheckCode::UnexpectedStatus)
+        || (check.cause == Some(CheckCause::NoRole) && !is_error_status)
 }
 
 /// Returns how to fix a failed check with this code. `first_code` is the code of the first failed
 /// check, if it differs from `code`.
-fn fix_for_code(code: &str, first_code: Option<&str>, address: &str) -> String {
+fn fix_for_code(code: Option<CheckCode>, first_code: Option<CheckCode>, address: &str) -> String {
     match code {
-        "L4TOUT" if matches!(first_code, Some("L6TOUT" | "L7TOUT")) => {
+        Some(CheckCode::ConnectTimeout)
+            if matches!(
+                first_code,
+                Some(CheckCode::TlsTimeout | CheckCode::AnswerTimeout)
+            ) =>
+        {
             "At first, it accepted connections but did not answer: it hangs, and its accept \
              queue is full now."
                 .to_owned()
         }
-        "L4CON" => format!("No process listens at {address}: start the server, or check its log."),
-        "L4TOUT" => format!(
+        Some(CheckCode::ConnectFailed) => {
+            format!("No process listens at {address}: start the server, or check its log.")
+        }
+        Some(CheckCode::ConnectTimeout) => format!(
             "There is no answer from {address}: check that the host is up, that no firewall \
              blocks the port, and that the server does not hang. A server that hangs stops \
              accepting connections when its queue is full."
         ),
-        "L6RSP" => {
+        Some(CheckCode::TlsFailed) => {
             "Its last check shows why TLS fails: fix the certificate, or the `tls` settings of the \
              check."
                 .to_owned()
         }
-        "L6TOUT" => format!(
+        Some(CheckCode::TlsTimeout) => format!(
             "It accepts connections but does not finish the TLS handshake: it hangs, or it does \
              not use TLS at {address}."
         ),
-        "L7TOUT" => {
+        Some(CheckCode::AnswerTimeout) => {
             "It accepts connections but does not answer: it hangs or is overloaded.".to_owned()
         }
-        "L7STS" | "L7RSP" => {
+        Some(CheckCode::UnexpectedStatus | CheckCode::UnexpectedAnswer) => {
             "Its answer differs from what its check expects: send it the same request manually."
                 .to_owned()
         }

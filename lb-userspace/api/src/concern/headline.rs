@@ -3,80 +3,111 @@
 
 use std::collections::BTreeMap;
 
-use super::down::only_leads_elsewhere;
+use super::down::{lacks_credentials, only_leads_elsewhere};
 use super::join_names;
-use crate::{CheckCause, ServerState, ServerStatus, Status};
+use crate::{CheckCause, CheckCode, CheckStatus, PoolStatus, ServerState, ServerStatus, Status};
 
-/// What is said about one server, and about several.
-type Words = [&'static str; 2];
+/// What is wrong with a pool or a server, in the order of the headline.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Problem {
+    NoLeader,
+    PoolUnchecked,
+    ServerUnchecked,
+    CannotServe,
+    NoAnswer,
+    Rising,
+    NotInCluster,
+    RejectsLogin,
+    Full,
+}
 
-fn trouble(server: &ServerStatus) -> Option<Words> {
-    let check = server.check.as_ref()?;
-    Some(match (check.code.as_str(), check.cause) {
-        _ if server.is_full => ["takes no new clients", "take no new clients"],
-        _ if server.rejects_login => ["rejects the checks' login", "reject the checks' login"],
-        _ if check.is_inconclusive() => ["cannot be checked"; 2],
-        _ if server.state != ServerState::Down => return None,
-        _ if server.refusal.is_some() => ["is not in the cluster", "are not in the cluster"],
-        _ if server.is_rising => ["is coming up", "are coming up"],
-        (_, Some(CheckCause::NotLeader)) => return None,
-        _ if matches!(check.http_status, Some(401 | 403)) => {
-            ["rejects the checks' login", "reject the checks' login"]
+impl Problem {
+    fn of_pool(pool: &PoolStatus) -> Option<Self> {
+        if pool.is_blind {
+            return Some(Self::PoolUnchecked);
         }
-        ("L6RSP", _) | (_, Some(CheckCause::OnlyCheckPort)) => ["cannot be checked"; 2],
-        ("L4TOUT" | "L6TOUT" | "L7TOUT", _) | (_, Some(CheckCause::Network)) => {
-            ["does not answer", "do not answer"]
+        (pool.has_roles && pool.leader.is_none()).then_some(Self::NoLeader)
+    }
+
+    fn of_server(server: &ServerStatus) -> Option<Self> {
+        let check = server.check.as_ref()?;
+        if server.is_full {
+            Some(Self::Full)
+        } else if server.rejects_login {
+            Some(Self::RejectsLogin)
+        } else if check.is_inconclusive() {
+            Some(Self::ServerUnchecked)
+        } else if server.state != ServerState::Down {
+            None
+        } else if server.refusal.is_some() {
+            Some(Self::NotInCluster)
+        } else if server.is_rising {
+            Some(Self::Rising)
+        } else {
+            Self::of_failed_check(check)
         }
-        _ => ["cannot serve"; 2],
-    })
+    }
+
+    fn of_failed_check(check: &CheckStatus) -> Option<Self> {
+        use CheckCode::{AnswerTimeout, ConnectTimeout, TlsFailed, TlsTimeout};
+        match (check.known_code(), check.cause) {
+            (_, Some(CheckCause::NotLeader)) => None,
+            _ if lacks_credentials(check) => Some(Self::RejectsLogin),
+            (Some(TlsFailed), _) | (_, Some(CheckCause::OnlyCheckPort)) => {
+                Some(Self::ServerUnchecked)
+            }
+            (Some(ConnectTimeout | TlsTimeout | AnswerTimeout), _)
+            | (_, Some(CheckCause::Network)) => Some(Self::NoAnswer),
+            _ => Some(Self::CannotServe),
+        }
+    }
+
+    /// Says that the pools or servers with these `names` have the problem.
+    fn describe(self, names: &[String]) -> String {
+        let (singular, plural, rest) = match self {
+            Self::NoLeader => ("has", "have", "no leader"),
+            Self::PoolUnchecked => ("is", "are", "unchecked, so lb cannot see a failover"),
+            Self::ServerUnchecked => ("cannot", "cannot", "be checked"),
+            Self::CannotServe => ("cannot", "cannot", "serve"),
+            Self::NoAnswer => ("does", "do", "not answer"),
+            Self::Rising => ("is", "are", "coming up"),
+            Self::NotInCluster => ("is", "are", "not in the cluster"),
+            Self::RejectsLogin => ("rejects", "reject", "the checks' login"),
+            Self::Full => ("takes", "take", "no new clients"),
+        };
+        let verb = if names.len() == 1 { singular } else { plural };
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        format!("{} {verb} {rest}", join_names(&names))
+    }
 }
 
 impl Status {
     /// Returns what is wrong with the pools and servers in a few words, if anything is.
     #[must_use]
     pub fn headline(&self) -> Option<String> {
-        let mut of_pools: BTreeMap<Words, Vec<String>> = BTreeMap::new();
-        let (mut of_servers, leaders) = (of_pools.clone(), self.leader_addresses());
+        let mut affected: BTreeMap<Problem, Vec<String>> = BTreeMap::new();
         for pool in &self.pools {
-            let words = match (pool.is_blind, pool.has_roles && pool.leader.is_none()) {
-                (true, _) => Some([
-                    "is unchecked, so lb cannot see a failover",
-                    "are unchecked, so lb cannot see a failover",
-                ]),
-                (false, lacks_leader) => {
-                    lacks_leader.then_some(["has no leader", "have no leader"])
-                }
-            };
-            if let Some(words) = words {
-                of_pools
-                    .entry(words)
-                    .or_default()
-                    .push(pool.name.to_string());
-            }
-            for server in pool
-                .servers
-                .iter()
-                .filter(|it| !only_leads_elsewhere(pool, it, &leaders))
-            {
-                if let Some(words) = trouble(server) {
-                    of_servers
-                        .entry(words)
-                        .or_default()
-                        .push(match self.pools.len() {
-                            1 => server.name.to_string(),
-                            _ => format!("{}/{}", pool.name, server.name),
-                        });
-                }
+            if let Some(problem) = Problem::of_pool(pool) {
+                let name = pool.name.to_string();
+                affected.entry(problem).or_default().push(name);
             }
         }
-        let parts = of_pools.iter().chain(&of_servers).map(|(words, names)| {
-            let names = Vec::from_iter(names.iter().map(String::as_str));
-            format!(
-                "{} {}",
-                join_names(&names),
-                words[usize::from(names.len() > 1)]
-            )
-        });
-        Some(Vec::from_iter(parts).join("; ")).filter(|text| !text.is_empty())
+        let leaders = self.leader_addresses();
+        for (pool, server) in self.servers() {
+            if let Some(problem) = Problem::of_server(server)
+                && !only_leads_elsewhere(pool, server, &leaders)
+            {
+                let name = match self.pools.len() {
+                    1 => server.name.to_string(),
+                    _ => format!("{}/{}", pool.name, server.name),
+                };
+                affected.entry(problem).or_default().push(name);
+            }
+        }
+        let parts: Vec<String> = affected
+            .iter()
+            .map(|(problem, names)| problem.describe(names))
+            .collect();
+        (!parts.is_empty()).then(|| parts.join("; "))
     }
 }

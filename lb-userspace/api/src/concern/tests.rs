@@ -313,7 +313,7 @@ fn the_fix_for_a_service_without_a_server_is_not_repeated() {
 #[test]
 fn servers_that_cannot_be_checked_are_reported_with_the_reason_and_not_as_down() {
     let reason = "lb has reached its limit of 256 open files; raise it (LimitNOFILE=)";
-    let check = json!({ "code": crate::NOT_CHECKED, "detail": reason, "took_ms": 0, "ago_ms": 1 });
+    let check = json!({ "code": "SOCKERR", "detail": reason, "took_ms": 0, "ago_ms": 1 });
     let servers = json!([
         server("n1", "UP", check.clone()),
         server("n2", "DOWN", check),
@@ -330,8 +330,7 @@ fn servers_that_cannot_be_checked_are_reported_with_the_reason_and_not_as_down()
 
 #[test]
 fn servers_without_a_first_check_are_reported_as_down() {
-    let check =
-        json!({ "code": crate::NOT_CHECKED, "detail": "no CAs", "took_ms": 0, "ago_ms": 1 });
+    let check = json!({ "code": "SOCKERR", "detail": "no CAs", "took_ms": 0, "ago_ms": 1 });
     let texts = texts(&status(json!([server("n1", "DOWN", check)]), json!({})));
     assert!(
         texts[1].ends_with("Servers are DOWN until their checks pass."),
@@ -342,7 +341,7 @@ fn servers_without_a_first_check_are_reported_as_down() {
 #[test]
 fn the_effects_of_an_interface_that_is_down_are_not_reported() {
     let problem = "the interface eth0 is down";
-    let check = json!({ "code": crate::NOT_CHECKED, "detail": problem, "took_ms": 0, "ago_ms": 1 });
+    let check = json!({ "code": "SOCKERR", "detail": problem, "took_ms": 0, "ago_ms": 1 });
     let mut server = server("n1", "UP", check);
     server["unreachable"] = "the host has no route to it".into();
     assert_eq!(
@@ -393,4 +392,25 @@ fn the_remaining_connections_of_a_wildcard_are_one_warning_unless_they_are_harml
         ));
         assert!(texts.len() == 1 && texts[0].starts_with(start), "{texts:?}");
     }
+}
+
+#[test]
+fn the_headline_groups_servers_by_their_problem_and_accepts_codes_of_later_releases() {
+    let down = |name, code: &str| {
+        let check = json!({ "code": code, "detail": "", "took_ms": 1, "ago_ms": 1 });
+        server(name, "DOWN", check)
+    };
+    let servers = json!([
+        server("n1", "UP", ok()),
+        down("n2", "L4TOUT"),
+        down("n3", "L6RSP"),
+        down("n4", "L7TOUT"),
+        down("n5", "L7NEW"),
+    ]);
+    let mut status = status(servers, json!({}));
+    status.pools[0].has_roles = true;
+    assert_eq!(
+        status.headline().unwrap(),
+        "kv has no leader; n3 cannot be checked; n5 cannot serve; n2 and n4 do not answer"
+    );
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Concern, Urgency, important_concern, names_in_pool};
-use crate::{CheckStatus, NOT_CHECKED, PoolStatus, ServerState, ServerStatus, Status};
+use crate::{CheckCode, CheckStatus, PoolStatus, ServerState, ServerStatus, Status};
 
 /// Why a server, or its check, is turned away.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +20,7 @@ enum Cause {
 fn cause(server: &ServerStatus, check: &CheckStatus) -> Option<Cause> {
     let causes = [
         (server.is_full, Cause::Full),
-        (check.code == NOT_CHECKED, Cause::Host),
+        (check.has_code(CheckCode::NotChecked), Cause::Host),
         (check.is_inconclusive(), Cause::Check),
         (server.rejects_login, Cause::NextLogin),
     ];

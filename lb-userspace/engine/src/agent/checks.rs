@@ -31,7 +31,7 @@ impl Agent {
         let Some(pool) = self.pools.get_mut(name).map(Arc::make_mut) else {
             return actions;
         };
-        pool.checks.add(report.outcome.code(), report.took);
+        pool.checks.add(report.outcome.code().word(), report.took);
         if let Some(index) = pool.as_first_check(server, &report) {
             // The servers that it names get their first check anyway.
             pool.store_check(now, index, report, &mut actions);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use lb_api::{ServerState, ServiceState, is_answer};
+use lb_api::{ServerState, ServiceState};
 use lb_config::{PoolName, ServiceName};
 
 use crate::agent::Agent;
@@ -66,7 +66,7 @@ impl Agent {
             }
             match &member.last_check {
                 None => reach.is_starting |= member.state_since <= self.started,
-                Some((report, at)) if is_answer(report.outcome.code()) => {
+                Some((report, at)) if report.outcome.code().is_answer() => {
                     reach.last_answer = reach.last_answer.max(Some(*at));
                 }
                 // The leader of the previous agent is about to be DOWN.

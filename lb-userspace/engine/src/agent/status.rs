@@ -250,7 +250,7 @@ impl Agent {
                     .lookups
                     .is_unknown(&host_servers.host)
                     .then(|| CheckStatus {
-                        code: Outcome::ConnectFailed.code().to_owned(),
+                        code: Outcome::ConnectFailed.code().to_string(),
                         detail: problem.clone(),
                         cause: Some(CheckCause::Network),
                         http_status: None,
@@ -334,7 +334,7 @@ impl Agent {
 fn server_status(member: &Member, now: Instant) -> ServerStatus {
     let ago = |time: Instant| milliseconds(now.saturating_duration_since(time));
     let check = |(report, at): &(CheckReport, Instant)| CheckStatus {
-        code: report.outcome.code().to_owned(),
+        code: report.outcome.code().to_string(),
         detail: report.detail.clone(),
         cause: report.cause(),
         http_status: report.http_status,

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use lb_api::{
-    Fitness, Grade, LinkFailure, PeerStatus, ServerState, ServerStatus, ServiceState, Standing,
-    Status, is_answer,
+    CheckCode, CheckStatus, Fitness, Grade, LinkFailure, PeerStatus, ServerState, ServerStatus,
+    ServiceState, Standing, Status,
 };
 
 use super::standing::{Observation, Rating};
@@ -213,7 +213,8 @@ impl Question<'_> {
                 || server
                     .check
                     .as_ref()
-                    .is_some_and(|check| is_answer(&check.code))
+                    .and_then(CheckStatus::known_code)
+                    .is_some_and(CheckCode::is_answer)
         };
         let is_rated = |standing: &Standing| standing.fitness.grade == Grade::NoServer;
         self.status.standing.as_ref().is_some_and(is_rated)

@@ -476,7 +476,7 @@ impl Member {
                     format!("; first failure: {code} {detail}")
                 });
                 let detail = report.detail.clone() + &first.unwrap_or_default();
-                (report.outcome.code(), detail)
+                (report.outcome.code().word(), detail)
             }
             (None, OperationalState::Up) => ("", String::new()),
         }

@@ -538,7 +538,7 @@ async fn describe<'a>(
                 let inspector = approach.inspector(&leader)?;
                 report = inspector.check().await;
                 // Only the monitor knows the successor of a dead leader, so it is asked again.
-                let is_silent = report.outcome.code().starts_with("L4") && !report.outcome.passed();
+                let is_silent = report.outcome.code().is_connect_failure();
                 if inspector.withholds_login() || is_silent {
                     let (monitor, leader) = (server.line.address, leader.line.address);
                     let why = report.detail;

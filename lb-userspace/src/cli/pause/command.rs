@@ -374,7 +374,7 @@ fn find_server(
         let has_passed = server.check.as_ref().is_none_or(|check| {
             // Both times are rounded down.
             let age = Duration::from_millis(check.ago_ms + check.took_ms + 2);
-            check.code.ends_with("OK") && age <= max_age
+            check.has_passed() && age <= max_age
         });
         server.state == ServerState::Up && has_passed
     };

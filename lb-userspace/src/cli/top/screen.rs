@@ -396,7 +396,7 @@ fn last_check(pool: &lb_api::PoolStatus, server: &ServerStatus) -> String {
     let code = &check.code;
     printable(&match lag {
         Some(lag) => format!("{code}, lag {}{detail}", pool.advice.lag(lag)),
-        None if code.ends_with("OK") => format!("{code} {took}{detail}"),
+        None if check.has_passed() => format!("{code} {took}{detail}"),
         None => format!("{code}{first}{detail}, after {took}"),
     })
 }

@@ -58,10 +58,7 @@ impl Sample {
                         .to_owned(),
                 )
             });
-            let failure = server
-                .check
-                .as_ref()
-                .filter(|check| !check.code.ends_with("OK"));
+            let failure = server.check.as_ref().filter(|check| !check.has_passed());
             let why: Vec<String> = why
                 .chain(failure.map(|check| format!("its check says {check}")))
                 .collect();

@@ -51,7 +51,7 @@ impl PlainBalancer {
                 let passes = server
                     .check
                     .as_ref()
-                    .is_some_and(|check| check.code.ends_with("OK"))
+                    .is_some_and(|check| check.has_passed())
                     && role.is_none_or(|role| server.role == role);
                 let key = (service.name.clone(), server.name.clone(), index);
                 let (is_up, count) = self.servers.entry(key).or_insert((passes, 0));

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use lb_api::NOT_CHECKED;
 use tokio::runtime::Handle;
 
 use super::*;
@@ -91,9 +90,9 @@ async fn silent_servers_do_not_delay_checks_of_others() {
     // timeout.
     let mut counts = BTreeMap::new();
     for outcome in outcomes(&silent) {
-        *counts.entry(outcome.code()).or_insert(0) += 1;
+        *counts.entry(outcome.code().word()).or_insert(0) += 1;
     }
     let codes: Vec<&str> = counts.keys().copied().collect();
-    assert_eq!(codes, ["L7TOUT", NOT_CHECKED], "{counts:?}");
+    assert_eq!(codes, ["L7TOUT", "SOCKERR"], "{counts:?}");
     assert!(counts["L7TOUT"] >= MAX_CONNECTIONS, "{counts:?}");
 }

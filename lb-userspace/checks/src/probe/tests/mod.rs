@@ -194,7 +194,7 @@ async fn hanging_server() -> (SocketAddr, TcpListener) {
 #[track_caller]
 fn assert_is(report: &CheckReport, outcome: Outcome, code: &str, detail: &str) {
     assert_eq!(
-        (report.outcome, report.outcome.code()),
+        (report.outcome, report.outcome.code().word()),
         (outcome, code),
         "{report:?}"
     );

@@ -400,7 +400,7 @@ fn servers_that_this_host_cannot_check_stay_in_use() {
         (test_agent.writer(), test_agent.targets(READ)),
         (Some(1), vec![2, 3])
     );
-    assert_eq!(last_code(&test_agent, 1), NOT_CHECKED);
+    assert_eq!(last_code(&test_agent, 1), "SOCKERR");
     // A check without a result does not count, so these are only two of the three failures that
     // `fall` requires.
     for response in [Timeout, NotChecked, Timeout] {
@@ -461,7 +461,7 @@ fn a_leader_without_check_results_stays_the_leader() {
         (Some(1), vec![2, 3])
     );
     assert_eq!(reset_targets(&actions), []);
-    assert_eq!(last_code(&test_agent, 1), NOT_CHECKED);
+    assert_eq!(last_code(&test_agent, 1), "SOCKERR");
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn a_leader_that_rejects_checks_keeps_its_clients_until_another_server_leads() {
         };
         assert_eq!(
             test_agent.first_server(),
-            (state, outcome.code().to_owned())
+            (state, outcome.code().to_string())
         );
         test_agent.check(2, Leader(Some(6)));
         assert_eq!(test_agent.writer(), Some(2));
@@ -51,7 +51,7 @@ fn a_rejected_first_check_is_shown_at_once_and_delays_no_decision() {
         test_agent.reject(1, outcome);
         assert_eq!(
             test_agent.first_server(),
-            (ServerState::Down, outcome.code().to_owned())
+            (ServerState::Down, outcome.code().to_string())
         );
         test_agent.check(2, Leader(Some(5)));
         test_agent.check(3, Replica(Some(5)));

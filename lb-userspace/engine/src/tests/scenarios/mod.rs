@@ -36,7 +36,7 @@ use Response::{
     CheckPortRefused, Leader, LeaderWithServicePortRefused, LeaderWithServicePortTimeout, NoRole,
     NotChecked, Refused, Replica, ReplicaOf, Timeout,
 };
-use lb_api::{NOT_CHECKED, ServerState, ServiceState};
+use lb_api::{ServerState, ServiceState};
 use lb_common::tables::target::TargetId;
 use lb_config::{Algorithm, Config, ConnectionAction, Route, Service};
 

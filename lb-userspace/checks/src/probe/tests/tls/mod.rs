@@ -35,7 +35,7 @@ fn trust_ca_file(file: FileReference) -> Tls {
 
 #[track_caller]
 fn assert_outcome(report: &CheckReport, outcome: Outcome, code: &str, detail: &str) {
-    let found = (report.outcome, report.outcome.code());
+    let found = (report.outcome, report.outcome.code().word());
     assert_eq!(found, (outcome, code), "{report:?}");
     assert!(report.detail.contains(detail), "{report:?}");
 }
@@ -346,6 +346,6 @@ async fn the_certificate_has_to_match_the_host_name() {
         let host = Host::parse("db1.example.com.:443").unwrap();
         pool.servers[0].host = Some(host);
         let report = check(&pool).await;
-        assert_eq!(report.outcome.code(), code, "{report:?}");
+        assert_eq!(report.outcome.code().word(), code, "{report:?}");
     }
 }
