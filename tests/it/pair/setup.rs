@@ -91,18 +91,16 @@ impl Pair {
             .sum()
     }
 
-    /// Fails if there are `failures`. On a busy machine, an election can explain them: if the nodes
-    /// have changed their roles since `role_changes`, the test is reported as skipped instead.
+    /// Fails if there are `failures`. The message says whether the nodes have changed their roles
+    /// since `role_changes`, which [`Spec::without_elections`] should prevent.
     #[track_caller]
     pub fn expect_none(&self, failures: &[impl fmt::Debug], role_changes: usize, what: &str) {
-        if !failures.is_empty() {
-            assert!(
-                self.role_changes() > role_changes,
-                "{what}: {failures:?}\n{}",
-                self.logs()
-            );
-            println!("SKIPPED: an election has disturbed a step: {what}");
-        }
+        assert!(
+            failures.is_empty(),
+            "{what}: {failures:?}\nchanges of roles meanwhile: {}\n{}",
+            self.role_changes() - role_changes,
+            self.logs()
+        );
     }
 
     /// Waits until writes continue.

@@ -40,7 +40,7 @@ impl EcmpPair {
     /// if BIRD is not installed.
     fn start() -> Option<Self> {
         let spec = Spec::for_test(3).remote_host(MTU);
-        let pair = Pair::start(EXAMPLE, spec, &["bird"])?;
+        let pair = Pair::start(EXAMPLE, spec.without_elections(), &["bird"])?;
         Some(Self::announce(pair, [None, None]))
     }
 
@@ -48,7 +48,7 @@ impl EcmpPair {
     fn start_replicating() -> Option<Self> {
         let spec = Spec::for_test(3).remote_host(MTU);
         let settings = |lab: &Lab| replication_settings(lab, EXAMPLE);
-        let pair = Pair::start_with(EXAMPLE, spec, &["bird"], settings)?;
+        let pair = Pair::start_with(EXAMPLE, spec.without_elections(), &["bird"], settings)?;
         // In a data center, the router is the default gateway of the servers.
         for node in pair.lab.nodes() {
             let via = Family::V4.router().to_string();

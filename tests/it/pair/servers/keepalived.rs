@@ -46,7 +46,8 @@ struct KeepalivedPair {
 impl KeepalivedPair {
     /// Starts the pair with the example's `keepalived.conf` and this `fall` line.
     fn start(fall: &str) -> Option<Self> {
-        let pair = Pair::start(EXAMPLE, Spec::for_test(3), &["keepalived"])?;
+        let spec = Spec::for_test(3).without_elections();
+        let pair = Pair::start(EXAMPLE, spec, &["keepalived"])?;
         let daemons = start_daemons(&pair.lab, &pair.balancers, INTERVAL, fall);
         Some(Self { daemons, pair })
     }
@@ -54,7 +55,8 @@ impl KeepalivedPair {
     /// Same as [`start`](Self::start), with replicated connections and settings for busy machines.
     fn start_replicating() -> Option<Self> {
         let replicate = |lab: &Lab| replication_settings(lab, EXAMPLE) + PATIENT_CHECK;
-        let pair = Pair::start_with(EXAMPLE, Spec::for_test(3), &["keepalived"], replicate)?;
+        let spec = Spec::for_test(3).without_elections();
+        let pair = Pair::start_with(EXAMPLE, spec, &["keepalived"], replicate)?;
         let daemons = start_daemons(&pair.lab, &pair.balancers, PATIENT_INTERVAL, PATIENT_FALL);
         Some(Self { daemons, pair })
     }

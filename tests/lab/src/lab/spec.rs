@@ -140,7 +140,14 @@ impl Spec {
     /// Lets a Raft cluster keep its leader while other tests keep the CPUs and the disk busy. An
     /// election takes about a second then.
     pub fn steady_cluster(mut self) -> Self {
-        self.slowdown = 4;
+        self.slowdown = self.slowdown.max(4);
+        self.data_in_memory()
+    }
+
+    /// Lets a Raft cluster keep its leader even if its nodes stall for four seconds. This is for
+    /// tests that any election would fail.
+    pub fn without_elections(mut self) -> Self {
+        self.slowdown = 16;
         self.data_in_memory()
     }
 
