@@ -56,6 +56,14 @@ mod endurance {
         expect_score(&search, "every 13th incident");
     }
 
+    #[test]
+    #[ignore = "takes long: cargo xtask test endurance"]
+    fn the_scored_scenarios_keep_level_1_and_their_score() {
+        let scored = Scenario::from_lines(include_str!("../src/scored.txt")).unwrap();
+        let search = Search::run_scenarios(Level::Always, scored.into_iter());
+        expect_score(&search, "`--file tests/simulator/src/scored.txt`");
+    }
+
     mod extended {
         use super::*;
 
@@ -70,14 +78,6 @@ mod endurance {
         #[ignore = "takes long: cargo xtask test endurance"]
         fn many_seeds_keep_level_1_and_their_score() {
             expect_score(&Search::run(0..5000), "`--seed 0 --count 5000`");
-        }
-
-        #[test]
-        #[ignore = "takes long: cargo xtask test endurance"]
-        fn the_scored_scenarios_keep_level_1() {
-            let scored = Scenario::from_lines(include_str!("../src/scored.txt")).unwrap();
-            let search = Search::run_scenarios(Level::Always, scored.into_iter());
-            expect_score(&search, "`--file tests/simulator/src/scored.txt`");
         }
     }
 
