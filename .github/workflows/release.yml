@@ -1,5 +1,5 @@
 # Builds the packages for a tag such as v1.2.3, and attaches them with their checksums to the draft
-# of a release. A maintainer publishes the draft.
+# of a release if .ci/run passes. A maintainer publishes the draft.
 # actionlint accepts this workflow, but it has not run on GitHub yet.
 name: Release
 
@@ -10,6 +10,11 @@ on:
 permissions: {}
 
 jobs:
+  tests:
+    uses: ./.github/workflows/ci.yml
+    permissions:
+      contents: read
+
   packages:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
@@ -39,7 +44,7 @@ jobs:
 
   # Only this job can write to the repository, and it runs no code of the build.
   draft:
-    needs: packages
+    needs: [tests, packages]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
