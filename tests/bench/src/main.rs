@@ -49,7 +49,7 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
         },
         Bench::E2e => e2e::run(effort, &options.ways, &options.loads, &options.builds),
         Bench::Databases => databases::run(effort, &cli.out),
-        Bench::Fleet => fleet::run(effort),
+        Bench::Fleet => fleet::run(effort, &options.builds),
         Bench::Scale => scale::run(effort),
         Bench::Large => large::run(effort),
         Bench::Pps => pps::run(effort),

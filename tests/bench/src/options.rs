@@ -20,11 +20,11 @@ pub struct Options {
     /// Only for e2e: measure only this load. With fewer loads, each gets more rounds.
     #[arg(long = "load", value_name = "LOAD")]
     pub loads: Vec<Load>,
-    /// Only for e2e and micro: also measure the `lb` program at PATH, in turns with this build.
+    /// Only for e2e, micro and fleet: also measure the `lb` program at PATH, in turns with this build.
     /// micro then leaves out the rows that cannot be compared.
     #[arg(long = "compare", value_name = "NAME=PATH", value_parser = parse_build)]
     pub builds: Vec<Build>,
-    /// Only for e2e and micro: build the last release, and add it as with --compare.
+    /// Only for e2e, micro and fleet: build the last release, and add it as with --compare.
     #[arg(long)]
     pub last_release: bool,
     /// Only for micro: also measure Katran's compiled balancer.bpf.c, in turns with lb. micro then

@@ -388,7 +388,7 @@ fn bench_fleet_measures_idle_clusters_and_their_failovers() {
     if !has_requirements(&["haproxy"]) {
         return;
     }
-    let rows = fleet::run(Effort::Smoke).expect("the benchmark runs");
+    let rows = fleet::run(Effort::Smoke, &[]).expect("the benchmark runs");
     let row_keys = check_rows("fleet", &rows, |row| row.unit == "count");
     assert!(row_keys.contains(&row_key("idle: CPU", "HAProxy", "ms/s")));
     let requests = rows

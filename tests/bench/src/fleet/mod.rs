@@ -2,25 +2,27 @@
 //! they are idle, beside HAProxy, and the loss of many leaders at once.
 
 mod failover;
+mod idle;
+mod memory;
 mod servers;
 
-use std::collections::HashMap;
 use std::fs;
+use std::net::Ipv4Addr;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use lb_lab::balancer::Balancer;
-use lb_lab::lab::address::{Family, Host, Network};
+use lb_lab::lab::address::{BALANCERS_MAX, Host};
 use lb_lab::lab::{Lab, NIC, Process, address};
 use lb_lab::wait::{interrupted, pause};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use self::idle::Program;
 use self::servers::{FIRST_PORT, NODES, Servers};
 use super::Effort;
+use super::options::Build;
 use super::peers::START_TIMEOUT;
 use super::report::Row;
-use super::scale::{cpu_seconds, resident_mebibytes};
 
 const BENCH: &str = "fleet";
 const FIRST_WRITE_PORT: u16 = 20_000;
@@ -28,11 +30,16 @@ const FIRST_READ_PORT: u16 = 22_000;
 /// That of Patroni's own haproxy.cfg. With one second, both balancers and the servers need more than
 /// two cores.
 const INTERVAL: &str = "3s";
-/// A multiple of [`INTERVAL`].
-const IDLE_WINDOW: Duration = Duration::from_secs(6);
+/// The hosts of this build and of HAProxy. Those of other builds follow.
+const FIXED_HOSTS: usize = 2;
 
-/// Measures everything.
-pub fn run(effort: Effort) -> Result<Vec<Row>> {
+/// Measures everything. The other `builds` only get the idle rows.
+pub fn run(effort: Effort, builds: &[Build]) -> Result<Vec<Row>> {
+    let builds_max = BALANCERS_MAX - FIXED_HOSTS;
+    ensure!(
+        builds.len() <= builds_max,
+        "fleet has hosts for {builds_max} other builds; remove a --compare"
+    );
     let (clusters, rounds) = match effort {
         Effort::Full => (1000, 10),
         Effort::Quick => (1000, 3),
@@ -41,31 +48,37 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let current = maximum;
     setrlimit(Resource::Nofile, Rlimit { current, maximum })?;
-    let spec = crate::benchmark_spec(NODES.len()).balancers(2);
+    let spec = crate::benchmark_spec(NODES.len()).balancers(FIXED_HOSTS + builds.len());
     let lab = Lab::new(&spec.without_peer_program())?;
     let servers = Servers::start(&lab, clusters)?;
-    let mut balancer = Balancer::on_host(&lab, lab.balancer(), "lb", &configuration(clusters))?;
+    let toml = configuration(clusters, address::VIP);
+    let mut balancer = Balancer::on_host(&lab, lab.balancer(), "lb", &toml)?;
     balancer.start_process()?;
-    let haproxy = start_haproxy(&lab, clusters)?;
-    pause(IDLE_WINDOW * 2);
-    let requests = || {
-        [1, 2].map(|number| {
-            servers.requests(Network::Front.address(Family::V4, Host::Balancer(number)))
-        })
-    };
-    let (before, started) = (requests(), Instant::now());
-    let mut rows = measure_idle(balancer.pid().unwrap_or_default(), haproxy.pid(), rounds)?;
-    for ((path, before), after) in ["lb", "HAProxy"].into_iter().zip(before).zip(requests()) {
-        let rate = f64::from(after - before) / started.elapsed().as_secs_f64();
-        rows.push(Row::new(
-            BENCH,
-            "idle: requests of checks",
-            path,
-            "1/s",
-            &[rate],
-        ));
+    let mut agents = vec![Program {
+        name: "lb",
+        host: Host::Balancer(1),
+        pid: balancer.pid().unwrap_or_default(),
+    }];
+    let mut other_builds = Vec::new();
+    for (index, build) in (FIXED_HOSTS..).zip(builds) {
+        let other = start_build(&lab, index, build, clusters)?;
+        agents.push(Program {
+            name: &build.name,
+            host: Host::Balancer(index + 1),
+            pid: other.pid().unwrap_or_default(),
+        });
+        other_builds.push(other);
     }
-    drop(haproxy);
+    let haproxy = start_haproxy(&lab, clusters)?;
+    let peer = Program {
+        name: "HAProxy",
+        host: Host::Balancer(2),
+        pid: haproxy.pid(),
+    };
+    // Several agents share the cores for their starts.
+    pause(idle::WINDOW * (1 + agents.len() as u32));
+    let mut rows = idle::measure(&servers, &agents, &peer, rounds)?;
+    drop((haproxy, other_builds));
 
     // The control: a single failover shows the time that the checks need anyway.
     let (single, rest): (Vec<u16>, Vec<u16>) = (0..clusters).partition(|&cluster| cluster == 9);
@@ -93,49 +106,14 @@ pub fn run(effort: Effort) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Measures both processes during the same seconds.
-fn measure_idle(lb: u32, haproxy: u32, windows: usize) -> Result<Vec<Row>> {
-    let (mut own, mut peer) = (Vec::new(), Vec::new());
-    for _ in 0..windows {
-        let (before, started) = ((cpu_seconds(lb)?, cpu_seconds(haproxy)?), Instant::now());
-        pause(IDLE_WINDOW);
-        let per_second = 1e3 / started.elapsed().as_secs_f64();
-        own.push((cpu_seconds(lb)? - before.0) * per_second);
-        peer.push((cpu_seconds(haproxy)? - before.1) * per_second);
-    }
-    let cpu = |path, samples| Row::new(BENCH, "idle: CPU", path, "ms/s", samples);
-    let memory = |path, pid| {
-        let size = resident_mebibytes(pid)? + map_mebibytes(pid)?;
-        anyhow::Ok(Row::new(
-            BENCH,
-            "idle: process and maps",
-            path,
-            "MiB",
-            &[size],
-        ))
-    };
-    let peer_memory = memory("HAProxy", haproxy)?;
-    Ok(vec![
-        cpu("lb", &own).compare_in_turns(&own, &peer, "HAProxy"),
-        cpu("HAProxy", &peer),
-        memory("lb", lb)?.compare_with(&peer_memory, "HAProxy"),
-        peer_memory,
-    ])
-}
-
-/// Returns the memory of the BPF maps that a process has open.
-fn map_mebibytes(pid: u32) -> Result<f64> {
-    let mut sizes = HashMap::new();
-    for entry in fs::read_dir(format!("/proc/{pid}/fdinfo"))?.flatten() {
-        // A socket may have been closed meanwhile.
-        let text = fs::read_to_string(entry.path()).unwrap_or_default();
-        let field = |name: &str| -> Option<u64> {
-            let value = text.lines().find_map(|line| line.strip_prefix(name))?;
-            value.trim().parse().ok()
-        };
-        sizes.extend(field("map_id:").zip(field("memlock:")));
-    }
-    Ok(sizes.values().sum::<u64>() as f64 / f64::from(1 << 20))
+/// Starts another build on the balancer host with this `index`, with a VIP of its own.
+fn start_build(lab: &Lab, index: usize, build: &Build, clusters: u16) -> Result<Balancer> {
+    let host = &lab.balancers()[index];
+    let vip = Ipv4Addr::from_bits(address::VIP.to_bits() + index as u32);
+    let mut balancer = Balancer::on_host(lab, host, host.name(), &configuration(clusters, vip))?;
+    balancer.set_program(build.program.clone());
+    balancer.start_process()?;
+    Ok(balancer)
 }
 
 fn wait_for_all_servers(balancer: &mut Balancer) -> Result<()> {
@@ -149,14 +127,13 @@ fn wait_for_all_servers(balancer: &mut Balancer) -> Result<()> {
     Ok(())
 }
 
-fn configuration(clusters: u16) -> String {
+fn configuration(clusters: u16, vip: Ipv4Addr) -> String {
     let cluster = |number: u16| {
         let server = |node| format!("{}:{}", address::node(node), FIRST_PORT + number);
         let service = |name, first_port: u16, route| {
             format!(
-                "[service.{name}{number}]\nlisten = \"{}:{}\"\npool = \"p{number}\"\n\
+                "[service.{name}{number}]\nlisten = \"{vip}:{}\"\npool = \"p{number}\"\n\
                  route = \"{route}\"\nqueue_timeout = \"30s\"\n",
-                address::VIP,
                 first_port + number
             )
         };
