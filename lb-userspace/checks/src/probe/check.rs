@@ -32,9 +32,9 @@ const MAX_TIMER_DELAY: Duration = Duration::from_millis(200);
 /// Settings that the checks of all servers in a pool share.
 #[derive(Debug)]
 pub struct CheckSettings {
-    check: lb_config::Check,
-    role: Option<RoleCheck>,
-    identity: Option<IdentityCheck>,
+    pub(super) check: lb_config::Check,
+    pub(super) role: Option<RoleCheck>,
+    pub(super) identity: Option<IdentityCheck>,
     max_timer_delay: Duration,
     /// True if a server has passed a check, so these settings are right.
     has_passed: AtomicBool,

@@ -65,9 +65,7 @@ use connect::SourcePorts;
 use database::Database;
 use discover::MemberListRequest;
 pub use http::USER_AGENT_VALUE;
-use lb_config::{
-    Config, IdentityCheck, Pool, PoolName, ProxyVersion, RoleCheck, Server, ServerKey, ServerName,
-};
+use lb_config::{Config, Pool, PoolName, ProxyVersion, Server, ServerCheck, ServerKey, ServerName};
 use lb_engine::{CheckInterval, Event, WatchReport};
 use lb_host::network::resolver::SystemResolver;
 use lb_host::process::open_files::ConnectionBudget;
@@ -115,11 +113,32 @@ struct ProbedServer {
 }
 
 /// The settings of a server's checks. If they change, the checks start again.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Debug)]
 struct ProbeSettings {
-    check: lb_config::Check,
-    role: Option<RoleCheck>,
-    identity: Option<IdentityCheck>,
+    of_pool: Arc<CheckSettings>,
+    of_server: ServerCheck,
+    access: ServerAccess,
+}
+
+impl ProbeSettings {
+    /// Returns true if the checks of `server` would have these settings.
+    fn matches(&self, pool: &Pool, server: &Server) -> bool {
+        let CheckSettings {
+            check,
+            role,
+            identity,
+            ..
+        } = &*self.of_pool;
+        check.for_server(self.of_server) == pool.check.for_server(server.check)
+            && *role == pool.role
+            && *identity == pool.identity
+            && self.access == ServerAccess::new(pool, server)
+    }
+}
+
+/// How the checks reach a server.
+#[derive(Debug, PartialEq)]
+struct ServerAccess {
     address: SocketAddr,
     check_address: SocketAddr,
     send_proxy: Option<ProxyVersion>,
@@ -127,12 +146,9 @@ struct ProbeSettings {
     needs_recognition: bool,
 }
 
-impl ProbeSettings {
+impl ServerAccess {
     fn new(pool: &Pool, server: &Server) -> Self {
         Self {
-            check: pool.check.for_server(server.check),
-            role: pool.role.clone(),
-            identity: pool.identity.clone(),
             address: server.address,
             check_address: server.check_address,
             send_proxy: pool.check_proxy_version(server),
@@ -183,11 +199,12 @@ impl Probes {
     /// Stops the checks of servers that `config` does not contain or that now have different
     /// settings. Returns these servers. After this, no further events about them are sent.
     pub async fn stop_removed(&mut self, config: &Config) -> BTreeSet<ServerKey> {
-        let new_settings: BTreeMap<ServerKey, ProbeSettings> = servers(config)
-            .map(|(pool, server)| (server_key(pool, server), ProbeSettings::new(pool, server)))
+        let configured: BTreeMap<ServerKey, (&Pool, &Server)> = servers(config)
+            .map(|(pool, server)| (server_key(pool, server), (pool, server)))
             .collect();
         let removed = |name: &ServerKey, probed_server: &mut ProbedServer| {
-            new_settings.get(name) != Some(&probed_server.settings)
+            let found = configured.get(name);
+            found.is_none_or(|(pool, server)| !probed_server.settings.matches(pool, server))
         };
         let removed = self.running.extract_if(.., removed);
         let (names, mut removed): (_, Vec<ProbedServer>) = removed.unzip();
@@ -225,13 +242,18 @@ impl Probes {
             let name = server_key(pool, server);
             let peer = credentials.to_server(pool, server, self.ports);
             let agent = credentials.to_agent(server, self.ports);
-            let settings = ProbeSettings::new(pool, server);
-            let intervals = Intervals::of(&settings.check);
+            let settings = ProbeSettings {
+                of_pool: Arc::clone(check_settings),
+                of_server: server.check,
+                access: ServerAccess::new(pool, server),
+            };
+            let effective = pool.check.for_server(server.check);
+            let intervals = Intervals::of(&effective);
             let offset = index as f64 / count;
             let schedule = Schedule::new(intervals, epoch, offset, index as u32);
             let check = Check::new(server, peer.clone(), check_settings);
             let database = check.database();
-            let checked = CheckedServer::new(name.clone(), check, schedule, settings.check.rise);
+            let checked = CheckedServer::new(name.clone(), check, schedule, effective.rise);
             let probed_server = ProbedServer {
                 check_id: self.scheduler.add(checked),
                 tasks: self.start_tasks(pool, &name, &peer, agent, offset),

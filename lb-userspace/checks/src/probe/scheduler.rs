@@ -177,7 +177,8 @@ impl CheckScheduler {
 #[derive(Default)]
 struct Runner {
     /// All servers by ID. Servers that are due at the same time have neighboring IDs.
-    servers: BTreeMap<CheckId, CheckedServer>,
+    /// Boxed, because ascending keys leave the nodes of the map half empty.
+    servers: BTreeMap<CheckId, Box<CheckedServer>>,
     /// IDs of waiting servers by the time of their next check. Many have the same time.
     waiting: BTreeMap<Instant, Vec<CheckId>>,
     tasks: JoinSet<(RunningCheck, CheckReport)>,
@@ -378,7 +379,7 @@ impl Runner {
     fn execute(&mut self, command: Command) {
         match command {
             Command::Add(id, checked_server) => {
-                self.servers.insert(id, *checked_server);
+                self.servers.insert(id, checked_server);
                 self.unchecked += 1;
                 self.schedule_next(id);
             }
