@@ -198,7 +198,8 @@ pub struct Wait {
 #[derive(Debug, Default)]
 pub struct Queues {
     /// By the address of the service. The listeners of a wildcard have one queue, at the wildcard.
-    queues: BTreeMap<SocketAddr, Queue>,
+    /// Boxed, because ascending keys leave the nodes of the map half empty.
+    queues: BTreeMap<SocketAddr, Box<Queue>>,
     /// The listeners of each wildcard.
     wildcards: BTreeMap<SocketAddr, Vec<SocketAddr>>,
 }
@@ -228,7 +229,7 @@ impl Queues {
             .into_iter()
             .find(has_it)
             .unwrap_or(self.key(connection.service));
-        self.queues.get_mut(&key)
+        self.queues.get_mut(&key).map(Box::as_mut)
     }
 
     /// Sets the services with a queue. If a service has no queue any more, the connections that are
@@ -248,7 +249,7 @@ impl Queues {
 
     /// Returns true if no connection waits.
     pub fn is_empty(&self) -> bool {
-        self.queues.values().all(Queue::is_empty)
+        self.queues.values().all(|queue| queue.is_empty())
     }
 
     /// Returns the services in which connections wait because there is no server.

@@ -24,7 +24,9 @@ pub(crate) fn take_renamed(gone: &mut Records, pool: &lb_config::Pool) -> Option
             .iter()
             .any(|server| server.address == word.claim.address)
     };
-    let mut same = gone.extract_if(.., |_, record| record.servers.values().any(has));
+    let mut same = gone.extract_if(.., |_, record| {
+        record.servers.values().any(|word| has(word))
+    });
     Some(same.next()?.1)
 }
 
@@ -46,8 +48,9 @@ pub(crate) struct Record {
     pub(crate) primary_name: Option<String>,
     /// Only for peers of release 0.3.0: how often the terms have started again.
     pub(crate) restarts: u64,
-    /// By name, because a container keeps its data and gets another address.
-    pub(crate) servers: BTreeMap<ServerName, Word>,
+    /// By name, because a container keeps its data and gets another address. Boxed, because the
+    /// smallest map has room for eleven entries, and most clusters have three servers.
+    pub(crate) servers: BTreeMap<ServerName, Box<Word>>,
 }
 
 /// What a server says about its place in a cluster.

@@ -134,7 +134,7 @@ impl From<OldRecord> for Record {
                 }
                 None => {}
             }
-            (name, word)
+            (name, Box::new(word))
         };
         let servers: BTreeMap<_, _> = old.words.into_iter().map(convert).collect();
         let leader = old.leader.as_ref().and_then(|name| servers.get(name));

@@ -14,13 +14,14 @@ use crate::verdict::{Note, Reason, Ruling};
 
 impl Pool {
     pub(super) fn word(&self, index: usize) -> Option<&Word> {
-        self.record.servers.get(&self.members[index].server.name)
+        let name = &self.members[index].server.name;
+        self.record.servers.get(name).map(Box::as_ref)
     }
 
     pub(in crate::pool) fn word_mut(&mut self, index: usize) -> &mut Word {
         let server = &self.members[index].server;
         let word = self.record.servers.entry(server.name.clone());
-        word.or_insert_with(|| Word::new(server.address))
+        word.or_insert_with(|| Box::new(Word::new(server.address)))
     }
 
     /// Stores the claim in the last answer of a server.

@@ -295,7 +295,7 @@ impl Pool {
             .and_then(|name| self.index_of(name));
         let has_moved = self.members.iter().any(|member| member.is_left_behind);
         let voices = self.members.iter().enumerate().map(|(index, member)| {
-            let (server, word) = (&member.server, self.record.servers.get(&member.server.name));
+            let (server, word) = (&member.server, self.word(index));
             let is_unlisted = server.origin == lb_config::Origin::Unlisted && !has_moved;
             let is_excluded = member.is_left_behind || self.lacks_pinned_name(member);
             let has_writes = (last_leader == Some(index)
