@@ -448,7 +448,12 @@ impl Agent {
         self.end_pauses(now);
         self.paths.confirm_detours(&self.pools, &mut self.planner);
         self.planner.request_if(self.draining.is_postponed());
-        member_lists::request_due(now, &self.config, &mut self.pools, &mut actions);
+        member_lists::request_due(
+            now,
+            self.config.pools.values(),
+            &mut self.pools,
+            &mut actions,
+        );
         actions.extend(self.lookups.start_due(now));
         actions
     }

@@ -40,8 +40,8 @@ impl Agent {
             actions = self.update_pool(name, |pool| pool.record_check(now, server, report));
             // If the only server fails before the next tick, the other members are never found.
             if self.pools[name].members.len() == 1 {
-                let pool = self.pools.get_mut(name).map(|pool| (name, pool));
-                super::member_lists::request_due(now, &self.config, pool, &mut actions);
+                let pool = self.config.pools.get(name);
+                super::member_lists::request_due(now, pool, &mut self.pools, &mut actions);
             }
         } else {
             return actions;

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_config::{
-    AdminState, Config, ListedMembers, MEMBERS_MAX, Member, MemberList, Origin, PoolName,
-    ServerName,
+    AdminState, Config, ListedMembers, MEMBERS_MAX, Member, MemberList, Origin, ServerName,
 };
 
+use super::Pools;
 use crate::action::{Action, Notice, ProblemSource};
 use crate::event::Role;
 use crate::layers::Discovered;
@@ -27,13 +27,15 @@ const MISSING_TIME: Duration = Duration::from_hours(24);
 /// Requests the lists for which `discover.interval` has passed. A new leader is asked at once.
 pub(super) fn request_due<'a>(
     now: Instant,
-    config: &Config,
-    pools: impl IntoIterator<Item = (&'a PoolName, &'a mut Arc<Pool>)>,
+    configured: impl IntoIterator<Item = &'a lb_config::Pool>,
+    pools: &mut Pools,
     actions: &mut Vec<Action>,
 ) {
-    for (name, pool) in pools {
-        let pool_config = config.pools.get(name);
-        let Some(discover) = pool_config.and_then(|pool| pool.discover.as_ref()) else {
+    for lb_config::Pool { name, discover, .. } in configured {
+        let Some(discover) = discover else {
+            continue;
+        };
+        let Some(pool) = pools.get_mut(name) else {
             continue;
         };
         let server = match pool.leader() {
