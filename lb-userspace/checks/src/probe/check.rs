@@ -624,10 +624,7 @@ impl Check {
         found: &mut Findings,
     ) -> CheckResult {
         let text = json.to_string();
-        let answer = ParsedResponse {
-            bytes: text.as_bytes(),
-            json,
-        };
+        let answer = ParsedResponse::with_json(text.as_bytes(), json);
         let mut result = self.find_role(&answer, found);
         if let Some(expect) = expect.filter(|expect| !expect.matches(&answer)) {
             let found = role_report::describe_missing_role(&self.server, (expect, None), &answer);

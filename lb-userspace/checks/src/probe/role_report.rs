@@ -27,7 +27,10 @@ pub fn parse(
     };
     let read_field = |extractor: &Option<Extractor>, field: &str, name: &str| match extractor {
         Some(extractor) => extractor.extract(answer),
-        None => node_name(&answer.json[field]).or_else(|| header(name)),
+        None => answer
+            .field(field)
+            .and_then(node_name)
+            .or_else(|| header(name)),
     };
     let number = |text: Option<String>| text.and_then(|text| text.trim().parse().ok());
     let term_text = match &check.term {
@@ -88,7 +91,7 @@ pub fn describe_mismatch(
     answer: &ParsedResponse<'_>,
 ) -> String {
     match condition.deciding_pointer(answer) {
-        Some(pointer) => value_at(peer, pointer, &answer.json),
+        Some(pointer) => value_at(peer, pointer, answer.json()),
         None => "its answer does not match".to_owned(),
     }
 }
@@ -114,16 +117,16 @@ pub fn describe_missing_role(
         .to_vec();
     pointers.dedup();
     let pointers: Vec<&str> = pointers.into_iter().flatten().collect();
-    if pointers.is_empty() || !answer.json.is_object() {
+    if pointers.is_empty() || !answer.json().is_object() {
         return answer_start;
     }
     let values = pointers
         .iter()
-        .map(|pointer| value_at(peer, pointer, &answer.json));
+        .map(|pointer| value_at(peer, pointer, answer.json()));
     let values = values.collect::<Vec<_>>().join(", ");
     match pointers
         .iter()
-        .all(|pointer| answer.json.pointer(pointer).is_some())
+        .all(|pointer| answer.json().pointer(pointer).is_some())
     {
         true => values,
         false => format!("{values} in {answer_start}"),

@@ -153,9 +153,9 @@ impl Watch {
     /// Parses a line. Returns `None` if it contains no role.
     pub fn parse_line(&self, line: &[u8]) -> Option<RoleReport> {
         let json = serde_json::from_slice(line).ok()?;
-        let answer = ParsedResponse { bytes: line, json };
+        let answer = ParsedResponse::with_json(line, json);
         let role = match &self.check.source {
-            RoleSource::Paths { .. } => match answer.json.get("role")?.as_str()? {
+            RoleSource::Paths { .. } => match answer.field("role")?.as_str()? {
                 "leader" => Role::Leader,
                 "replica" => Role::Replica,
                 _ => Role::Unknown,

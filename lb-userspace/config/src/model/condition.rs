@@ -3,7 +3,9 @@
 //! Patterns match bytes, because a response may be invalid UTF-8.
 
 use std::ops::Deref;
+use std::sync::OnceLock;
 
+use memchr::memmem;
 use regex::bytes;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -151,16 +153,42 @@ pub enum Extractor {
 pub struct ParsedResponse<'a> {
     /// The received bytes.
     pub bytes: &'a [u8],
-    /// The response as JSON. `Null` if it is not JSON.
-    pub json: Json,
+    json: OnceLock<Json>,
 }
 
 impl<'a> ParsedResponse<'a> {
-    /// Parses the received bytes.
+    /// Returns a response that is parsed when its JSON is first needed.
     #[must_use]
     pub fn parse(bytes: &'a [u8]) -> Self {
-        let json = serde_json::from_slice(bytes).unwrap_or_default();
+        let json = OnceLock::new();
         Self { bytes, json }
+    }
+
+    /// Returns a response whose `bytes` are the text of `json`.
+    #[must_use]
+    pub fn with_json(bytes: &'a [u8], json: Json) -> Self {
+        let json = json.into();
+        Self { bytes, json }
+    }
+
+    /// Returns the response as JSON, or `Null` if it is not JSON.
+    pub fn json(&self) -> &Json {
+        self.json
+            .get_or_init(|| serde_json::from_slice(self.bytes).unwrap_or_default())
+    }
+
+    /// Returns a field of the outermost JSON object. Parses nothing if the text lacks that `name`.
+    pub fn field(&self, name: &str) -> Option<&Json> {
+        if self.json.get().is_none() && !self.may_have_key(name) {
+            return None;
+        }
+        self.json().get(name)
+    }
+
+    fn may_have_key(&self, name: &str) -> bool {
+        let ends_string = |start: usize| self.bytes.get(start + name.len()) == Some(&b'"');
+        // An escape sequence can spell any character of the name.
+        self.bytes.contains(&b'\\') || memmem::find_iter(self.bytes, name).any(ends_string)
     }
 }
 
@@ -170,7 +198,7 @@ impl Condition {
     pub fn matches(&self, answer: &ParsedResponse<'_>) -> bool {
         match self {
             Self::Contains(pattern) => pattern.matches(answer.bytes),
-            Self::Json(test) => test.matches(&answer.json),
+            Self::Json(test) => test.matches(answer.json()),
             Self::Unless { condition, unless } => {
                 condition.matches(answer) && !unless.matches(answer)
             }
@@ -218,7 +246,7 @@ impl Extractor {
     #[must_use]
     pub fn extract(&self, answer: &ParsedResponse<'_>) -> Option<String> {
         match self {
-            Self::Pointer(pointer) => text_at(&answer.json, pointer),
+            Self::Pointer(pointer) => text_at(answer.json(), pointer),
             Self::Regex(regex) => {
                 let group = regex.captures(answer.bytes)?.get(1)?;
                 String::from_utf8(group.as_bytes().to_vec()).ok()
@@ -236,9 +264,9 @@ impl Extractor {
     pub fn extract_number(&self, answer: &ParsedResponse<'_>) -> Option<String> {
         match self {
             Self::Pointer(pointer) => {
-                let found = answer.json.pointer(pointer)?;
+                let found = answer.json().pointer(pointer)?;
                 let is_container = found.is_array() || found.is_object();
-                text_at(&answer.json, pointer).or_else(|| is_container.then(|| found.to_string()))
+                text_at(answer.json(), pointer).or_else(|| is_container.then(|| found.to_string()))
             }
             Self::Regex(regex) => {
                 let group = regex.captures(answer.bytes)?.get(1)?;
