@@ -446,7 +446,7 @@ impl Check {
         if purpose == Purpose::ProbePort {
             return (Outcome::Connected, String::new());
         }
-        let stream = match timeout_at(deadline, Box::pin(self.server.start_tls(stream))).await {
+        let stream = match timeout_at(deadline, self.server.start_tls(stream)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return explain_error(&error),
             Err(_) => {

@@ -124,6 +124,7 @@ impl<'a> Request<'a> {
 /// A response.
 pub struct Response {
     pub status: StatusCode,
+    /// Only the fields that [`is_needed`] selects.
     pub headers: HeaderMap,
     /// The first [`BODY_MAX`] bytes.
     pub body: Vec<u8>,
@@ -279,6 +280,7 @@ impl<'a> Session<'a> {
         let is_read = body.is_some();
         let (body, truncated) = body.unwrap_or_default();
         match is_read && !truncated && reader.is_buffer_empty() {
+            true if reader.has_ended() => drop(stream),
             true if head.keep_alive && !check_request.is_last => {
                 let is_reused = true;
                 self.connection = Some(Connection { stream, is_reused });
@@ -375,10 +377,24 @@ struct Head {
     is_http_1_1: bool,
 }
 
-/// Converts the header fields. Returns `None` if one is invalid.
+/// Returns true for the header fields about the connection, the body's length and the role.
+fn is_needed(name: &str) -> bool {
+    let prefixes = [
+        "connection",
+        "content-length",
+        "transfer-encoding",
+        "x-raft-",
+    ];
+    prefixes.into_iter().any(|prefix| {
+        let start = name.get(..prefix.len());
+        start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+    })
+}
+
+/// Converts the header fields that are needed. Returns `None` if one of them is invalid.
 fn header_map(headers: &[httparse::Header<'_>]) -> Option<HeaderMap> {
-    let mut map = HeaderMap::with_capacity(headers.len());
-    for header in headers {
+    let mut map = HeaderMap::new();
+    for header in headers.iter().filter(|header| is_needed(header.name)) {
         let name = HeaderName::from_bytes(header.name.as_bytes()).ok()?;
         map.append(name, HeaderValue::from_bytes(header.value).ok()?);
     }

@@ -245,10 +245,8 @@ impl Peer {
         };
         let name = security.name.clone();
         let name = name.ok_or_else(|| io::Error::other("server_name is not a host name"))?;
-        match TlsConnector::from(config)
-            .connect(name.clone(), stream)
-            .await
-        {
+        // Boxed, because this future is large, and would be copied for each check without TLS.
+        match Box::pin(TlsConnector::from(config).connect(name.clone(), stream)).await {
             Ok(stream) => {
                 let connection = stream.get_ref().1;
                 let verified = match &credentials.late_verifier {

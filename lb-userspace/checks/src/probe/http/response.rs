@@ -33,6 +33,8 @@ pub(super) struct ResponseReader<'a, S> {
     buffer: Vec<u8>,
     /// Start of everything that was received.
     answer_start: &'a mut Vec<u8>,
+    /// True if the server has closed the connection.
+    has_ended: bool,
 }
 
 impl<'a, S: AsyncRead + Unpin> ResponseReader<'a, S> {
@@ -45,6 +47,7 @@ impl<'a, S: AsyncRead + Unpin> ResponseReader<'a, S> {
             stream,
             buffer: Vec::new(),
             answer_start,
+            has_ended: false,
         };
         match reader.read_more().await {
             Ok(true) => Ok(reader),
@@ -58,6 +61,11 @@ impl<'a, S: AsyncRead + Unpin> ResponseReader<'a, S> {
         self.buffer.is_empty()
     }
 
+    /// Returns true if the end of the connection was read.
+    pub(super) fn has_ended(&self) -> bool {
+        self.has_ended
+    }
+
     /// Waits for more data. Returns false at the end of the connection.
     async fn read_more(&mut self) -> io::Result<bool> {
         self.buffer.reserve(READ_SIZE);
@@ -66,6 +74,7 @@ impl<'a, S: AsyncRead + Unpin> ResponseReader<'a, S> {
         let remaining = ANSWER_START_MAX.saturating_sub(self.answer_start.len());
         let new = self.buffer[old_length..].iter().take(remaining);
         self.answer_start.extend(new);
+        self.has_ended = length == 0;
         Ok(length > 0)
     }
 
