@@ -1,12 +1,14 @@
 //! Executes the actions of the engine.
 
+use std::time::Instant;
+
 use lb_api::ReloadResponse;
 use lb_engine::Action;
 use lb_engine::balancer::{BalancerAction, RequestError, Response};
 use lb_host::process::clock::current_time;
 
 use crate::agent::replies::{Waiter, explain};
-use crate::agent::run::{MainLoop, RunError};
+use crate::agent::run::{MainLoop, RunError, SETTLING_TIME};
 use crate::agent::{last_valid, reports};
 use crate::operator::admin::QueryError;
 
@@ -102,6 +104,7 @@ impl MainLoop {
 
     fn finish_reload(&mut self, reloaded: &ReloadResponse, text: String) {
         (self.reload_error, self.uses_last_valid_file) = (None, false);
+        self.release_memory_at = Some(Instant::now() + SETTLING_TIME);
         let config = self.engine.config();
         self.pod_watches.set_services(&config.kubernetes_services());
         // This is needed even if `[web]` has not changed, because the certificate file or the token

@@ -51,6 +51,9 @@ use crate::peers::PeerRequest;
 /// Time between two measurements of the open connections and their rate.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Time from a start or a reload until its first checks and plans have freed their memory.
+pub(super) const SETTLING_TIME: Duration = Duration::from_secs(10);
+
 /// Error that stops the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
@@ -149,6 +152,8 @@ pub(super) struct MainLoop {
     pub(super) resources: Arc<AgentResources>,
     /// Delay of the last tick.
     pub(super) loop_delay: Duration,
+    /// When free memory is next returned to the operating system.
+    pub(super) release_memory_at: Option<Instant>,
     pub(super) supervisor: Supervisor,
     pub(super) history: History,
     pub(super) nics: NicUpdates,
@@ -229,6 +234,7 @@ impl MainLoop {
                 }
                 _ = load_tick.tick() => {
                     self.measure_load();
+                    self.release_memory_if_due();
                     self.sessions.expire();
                     self.received.extend(self.paths.read_established(self.engine.agent()));
                     self.paths.refresh(self.engine.agent())
@@ -310,6 +316,15 @@ impl MainLoop {
                 warn!(%error, "cannot measure the rate of connections");
             }
         });
+    }
+
+    /// Releases the free pages once after a start or a reload. Doing that regularly would delay
+    /// the other threads, because it locks their heaps.
+    fn release_memory_if_due(&mut self) {
+        let due = self.release_memory_at.take_if(|at| *at <= Instant::now());
+        if due.is_some() {
+            spawn_blocking(memory::release_free_pages);
+        }
     }
 
     /// Detaches the data path and removes the VIPs, or leaves both for the next agent.

@@ -22,7 +22,7 @@ use crate::agent::config_reader::ConfigReader;
 use crate::agent::data_paths::{self, DataPaths, Surroundings};
 use crate::agent::options::{RunOptions, ValidFile};
 use crate::agent::replies::Waiters;
-use crate::agent::run::{MainLoop, RunError, io_error};
+use crate::agent::run::{MainLoop, RunError, SETTLING_TIME, io_error};
 use crate::agent::supervisor::Supervisor;
 use crate::agent::{host_network, last_valid, reports};
 use crate::kubernetes::PodWatches;
@@ -197,6 +197,7 @@ async fn activate(
         haproxy_socket,
         resources: Arc::new(resources),
         loop_delay: Duration::ZERO,
+        release_memory_at: Some(Instant::now() + SETTLING_TIME),
         supervisor: Supervisor::find(Instant::now()),
         history,
         nics,
