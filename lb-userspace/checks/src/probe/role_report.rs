@@ -240,6 +240,18 @@ mod tests {
                 role_report(Some(7), Some("n1"), Some("n2")),
             ),
             (
+                "an escaped key",
+                &[],
+                r#"{"t\u0065rm":7}"#,
+                role_report(Some(7), None, None),
+            ),
+            (
+                "names in other places",
+                &[],
+                r#"{"terms":1,"role":"leader","disk":{"id":3},"term" : 7}"#,
+                role_report(Some(7), None, None),
+            ),
+            (
                 "no leader",
                 &[],
                 r#"{"id":2,"term":7,"leader":null}"#,
