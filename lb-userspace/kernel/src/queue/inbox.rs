@@ -1,6 +1,7 @@
 //! Receives the connections that need the queue, and looks up the SYNs that the kernel program has
 //! stored.
 
+use std::collections::{HashMap, HashSet};
 use std::io;
 
 use aya::maps::{MapData, PerCpuArray, RingBuf};
@@ -95,9 +96,17 @@ impl Inbox {
         }
     }
 
-    /// Returns the last SYN of a connection, unless other SYNs have replaced it.
-    pub fn recent_syn(&self, connection: Connection) -> Option<WaitingPacket> {
-        let index = recent_syn_index(Port::new(connection.client.port()));
+    /// Returns a function that finds the last SYN of a retry among `arrivals`, unless other SYNs have
+    /// replaced it.
+    pub fn recent_syns<'a>(
+        &'a self,
+        arrivals: &[Arrival],
+    ) -> impl FnMut(Connection) -> Option<WaitingPacket> + use<'a> {
+        syn_finder(arrivals, |index| self.read_syns(index).unwrap_or_default())
+    }
+
+    /// Returns the SYNs that the CPUs have stored at this index, the newest first.
+    fn read_syns(&self, index: u32) -> Option<Vec<WaitingPacket>> {
         // A CPU may write a copy while the element is read. It sets the length to 0 first, and
         // to the new value last. The kernel copies the bytes of an element in any order, so two reads
         // can have a length and the same incomplete frame. The third read then has the whole frame.
@@ -113,14 +122,35 @@ impl Inbox {
             let positions = first.newest_first();
             positions.map(|at| (&first.copies[at], (&second.copies[at], &third.copies[at])))
         });
-        copies
-            .filter(|(first, (second, third))| first == second && first == third)
-            .filter_map(|(copy, _)| {
-                Some((copy.time.milliseconds_before(now), waiting_packet(copy)?))
-            })
-            .filter(|(_, packet)| packet.connection == connection)
-            .min_by_key(|&(age, _)| age)
-            .map(|(_, packet)| packet)
+        let complete = copies.filter(|(first, (second, third))| first == second && first == third);
+        let mut complete = Vec::from_iter(complete.map(|(copy, _)| copy));
+        complete.sort_by_key(|copy| copy.time.milliseconds_before(now));
+        Some(complete.into_iter().filter_map(waiting_packet).collect())
+    }
+}
+
+/// Returns the function of [`Inbox::recent_syns`]. It reads each index at most once, because a read
+/// copies the element of each possible CPU, and a small virtual machine can have 128 of them.
+fn syn_finder<R: FnMut(u32) -> Vec<WaitingPacket>>(
+    arrivals: &[Arrival],
+    mut read: R,
+) -> impl FnMut(Connection) -> Option<WaitingPacket> + use<R> {
+    let retries = arrivals.iter().filter_map(|arrival| match arrival {
+        Arrival::Retry(connection) => Some((*connection, None)),
+        Arrival::Packet(_) => None,
+    });
+    let mut syns: HashMap<Connection, Option<WaitingPacket>> = retries.collect();
+    let mut read_indexes = HashSet::new();
+    move |connection| {
+        let index = recent_syn_index(Port::new(connection.client.port()));
+        if read_indexes.insert(index) {
+            for packet in read(index) {
+                if let Some(newest) = syns.get_mut(&packet.connection) {
+                    newest.get_or_insert(packet);
+                }
+            }
+        }
+        syns.get(&connection)?.clone()
     }
 }
 
@@ -129,5 +159,34 @@ fn parse(entry: &[u8]) -> Option<Arrival> {
     match read_from::<QueuedFrame>(entry) {
         Some(copy) => waiting_packet(&copy).map(Arrival::Packet),
         None => read_from::<FlowKey<Ipv6>>(entry).map(|key| Arrival::Retry(connection_of(&key))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lb_common::tables::queue::RECENT_SYNS_CAPACITY;
+
+    use super::*;
+
+    #[test]
+    fn retries_with_the_same_index_share_a_read_and_get_their_newest_syn() {
+        let connections = [1, 2, 3].map(|number| Connection {
+            client: ([10, 0, 0, 1], number * RECENT_SYNS_CAPACITY as u16).into(),
+            service: ([10, 0, 0, 2], 80).into(),
+        });
+        let syn = |position: usize, timestamp| WaitingPacket {
+            connection: connections[position],
+            ifindex: 1,
+            frame: Box::default(),
+            timestamp: Some(timestamp),
+            is_rejected_silently: false,
+        };
+        let mut reads = 0;
+        let found = connections.map(syn_finder(&connections.map(Arrival::Retry), |_| {
+            reads += 1;
+            vec![syn(1, 9), syn(0, 8), syn(0, 7)]
+        }));
+        assert_eq!(found, [Some(syn(0, 8)), Some(syn(1, 9)), None]);
+        assert_eq!(reads, 1);
     }
 }

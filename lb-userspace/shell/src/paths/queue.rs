@@ -273,11 +273,12 @@ impl QueueWorker {
             }
         });
         let now = Instant::now();
+        let mut find_syn = inbox.recent_syns(&arrivals);
         for arrival in arrivals {
             match arrival {
                 Arrival::Packet(packet) => self.queues.add(now, packet, &mut self.paths),
                 Arrival::Retry(connection) => {
-                    let syn = || inbox.recent_syn(connection);
+                    let syn = || find_syn(connection);
                     self.queues.retry(now, connection, syn, &mut self.paths);
                 }
             }
