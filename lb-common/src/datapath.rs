@@ -29,7 +29,7 @@ use crate::tables::target::{Hop, Mode};
 use crate::tables::tried::TriedServers;
 use crate::tables::verdict::{PacketAction, Reason, Verdict};
 use crate::tables::{FlowEntry as _, Tables};
-use crate::wire::addr::Address;
+use crate::wire::addr::{Address, Mac};
 use crate::wire::checksum::{self, ChecksumForm, Sum};
 use crate::wire::network::NetworkHeader;
 use crate::wire::tcp::{Flags, TcpHeader};
@@ -99,17 +99,11 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
             None
         }
         Err(Reason::Fragment) => return FastPath::NeedsPolicy,
-        Err(reason) => return FastPath::NotForwarded(reason),
+        Err(reason) => return unparsed_result(packet, tables, reason),
     };
     let (entry, target) = match established {
         Some((entry, target)) if !entry.get().needs_policy(eth.return_hop(0)) => (entry, target),
-        _ if tables.is_own_mac(eth.destination) => return FastPath::NeedsPolicy,
-        // The host may just have got the VIP, and would then answer with a RST.
-        _ if tables.is_virtual_mac(eth.destination) => {
-            return FastPath::NotForwarded(Reason::NotDelivered);
-        }
-        // The frame is for another machine: the kernel ignores it, or a bridge forwards it.
-        _ => return FastPath::NotForwarded(Reason::NotOurs),
+        _ => return result_by_mac(tables, eth.destination),
     };
     if exceeded_mtu(tables, || entry.get(), &target, length).is_some() {
         return FastPath::NeedsPolicy;
@@ -141,6 +135,41 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
     })
 }
 
+/// Returns the result for a packet that the fast path cannot parse for this `reason`.
+#[inline(always)]
+fn unparsed_result<A: Address, P: Packet, T: Tables<A>>(
+    packet: &mut P,
+    tables: &T,
+    reason: Reason,
+) -> FastPath {
+    // BIG TCP is left to the full policy, which costs little once for more than 64 KiB.
+    if !packet.is_big() || reason == Reason::NotTcp {
+        return FastPath::NotForwarded(reason);
+    }
+    match packet.window::<A::Header>() {
+        Some((eth, network))
+            if tables.has_peers() || tables.may_own_address(network.destination()) =>
+        {
+            result_by_mac(tables, eth.destination)
+        }
+        _ => FastPath::NotForwarded(Reason::NotOurs),
+    }
+}
+
+/// Returns the result for a packet that the fast path does not forward, and that may be ours.
+#[inline(always)]
+fn result_by_mac<A: Address, T: Tables<A>>(tables: &T, destination: Mac) -> FastPath {
+    if tables.is_own_mac(destination) {
+        FastPath::NeedsPolicy
+    } else if tables.is_virtual_mac(destination) {
+        // The host may just have got the VIP, and would then answer with a RST.
+        FastPath::NotForwarded(Reason::NotDelivered)
+    } else {
+        // The frame is for another machine: the kernel ignores it, or a bridge forwards it.
+        FastPath::NotForwarded(Reason::NotOurs)
+    }
+}
+
 /// Returns the reason for passing a packet of an address family that no service uses.
 #[inline(always)]
 pub fn unused_family_reason<A: Address, P: Packet>(packet: &mut P) -> Reason {
@@ -170,16 +199,18 @@ pub fn parse<A: Address, P: Packet>(
 ) -> bool {
     context.clear_changes();
     context.now = now;
-    let (available, ifindex) = (packet.available(), packet.ifindex());
+    let (available, is_big, ifindex) = (packet.available(), packet.is_big(), packet.ifindex());
     let Some((eth, headers)) = packet.headers::<A>() else {
         context.verdict = Verdict::without_service(short_frame_reason::<A, P>(packet));
         return false;
     };
-    if let Err(reason) = headers.check(available) {
-        context.verdict = Verdict::without_service(reason);
-        return false;
-    }
-    context.segment = headers.segment();
+    context.segment = match headers.checked_length(available, is_big) {
+        Ok(length) => headers.segment_with_length(length),
+        Err(reason) => {
+            context.verdict = Verdict::without_service(reason);
+            return false;
+        }
+    };
     context.urgent = headers.tcp.urgent;
     context.tried = TriedServers::default();
     context.return_hop = eth.return_hop(ifindex);
@@ -215,14 +246,17 @@ pub fn parse_reply<A: Address, P: Packet, T: Tables<A>>(
     context: &mut PacketContext<A>,
     now: Tick,
 ) -> bool {
-    let (available, ifindex) = (packet.available(), packet.ifindex());
+    let (available, is_big, ifindex) = (packet.available(), packet.is_big(), packet.ifindex());
     let Some((eth, headers)) = packet.headers::<A>() else {
         return false;
     };
-    if headers.check(available).is_err() || !tables.may_own_address(headers.network.source()) {
+    let Ok(length) = headers.checked_length(available, is_big) else {
+        return false;
+    };
+    if !tables.may_own_address(headers.network.source()) {
         return false;
     }
-    context.segment = headers.segment();
+    context.segment = headers.segment_with_length(length);
     context.now = now;
     context.return_hop = eth.return_hop(ifindex);
     context.clear_changes();
@@ -283,6 +317,16 @@ pub fn apply_edit<A: Address, P: Packet>(
         context.verdict.reason = Reason::Unfinished;
     }
     applied.is_some()
+}
+
+/// Returns true if [`apply_edit`] or [`apply_verdict`] will give the packet another network header.
+#[inline(always)]
+pub fn replaces_network_header<A>(context: &PacketContext<A>) -> bool {
+    match context.verdict.action() {
+        PacketAction::Reset | PacketAction::Notify => true,
+        PacketAction::Transmit if context.verdict.mode == Mode::Ipip => true,
+        _ => context.edit.rebuilds(),
+    }
 }
 
 /// Applies the verdict to the packet. Returns the index of the NIC that the packet leaves by, or

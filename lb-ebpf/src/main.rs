@@ -120,7 +120,17 @@ pub fn lb_tc(context: TcContext) -> i32 {
 pub fn lb_egress(context: TcContext) -> i32 {
     let mut packet = TcPacket::new(context);
     let length = packet.length();
-    let Some(PacketResult { verdict, ifindex }) = pipeline::steer_reply(&mut packet) else {
+    pipeline::steer_reply(
+        &mut packet,
+        #[inline(always)]
+        |result| finish_reply(result, length),
+    )
+}
+
+/// Counts a reply that had `length` bytes. Returns the return code of the program.
+#[inline(always)]
+fn finish_reply(result: Option<PacketResult>, length: usize) -> i32 {
+    let Some(PacketResult { verdict, ifindex }) = result else {
         return TC_ACT_UNSPEC;
     };
     report::count(&verdict, length);

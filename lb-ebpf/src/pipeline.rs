@@ -17,6 +17,7 @@ use lb_common::tables::flow::Direction;
 use lb_common::tables::verdict::{PacketAction, Reason, Verdict};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_common::wire::eth::EthernetHeader;
+use lb_common::wire::network::NetworkHeader as _;
 use lb_common::wire::tcp::Flags;
 
 use crate::packet::Hook;
@@ -93,10 +94,39 @@ where
         report_close::<A, P>(packet);
     }
 
-    let result = fast_path_or_parse::<A, P>(packet);
+    let mut result = fast_path_or_parse::<A, P>(packet);
     if result > HAS_VERDICT {
         return result;
     }
+    if may_be_jumbogram::<A, P>(packet) && packet.hide_jumbo_option() {
+        result = parse_again::<A, P>(packet);
+    }
+    let code = process_parsed::<A, P>(packet, result);
+    if may_be_jumbogram::<A, P>(packet) {
+        packet.restore_jumbo_option();
+    }
+    code
+}
+
+#[inline(always)]
+fn may_be_jumbogram<A: AddressFamily, P: Hook>(packet: &P) -> bool {
+    A::Header::ETHER_TYPE == EthernetHeader::IPV6 && packet.is_big()
+}
+
+#[inline(never)]
+fn parse_again<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
+    match parse::<A, P>(packet) {
+        true => NEEDS_POLICY,
+        false => HAS_VERDICT,
+    }
+}
+
+/// Continues with this `result` of [`fast_path_or_parse`]. Returns the return code of the program.
+#[inline(always)]
+fn process_parsed<A: AddressFamily, P: Hook>(packet: &mut P, result: i32) -> i32
+where
+    Policy<A>: PolicySteps,
+{
     if firewall::is_obeyed() && result == NEEDS_POLICY {
         let result = ask_firewall::<A, P>(packet);
         if result > HAS_VERDICT {
@@ -132,6 +162,9 @@ where
     }
     if firewall::is_obeyed() {
         report_reset(context);
+    }
+    if may_be_jumbogram::<A, P>(packet) && datapath::replaces_network_header(context) {
+        packet.remove_jumbo_option();
     }
     if context.has_new_options != 0 {
         write_options::<A, P>(packet, context);
@@ -421,15 +454,24 @@ fn forward_fragment<A: AddressFamily, P: Packet>(packet: &mut P, is_first: bool)
     })
 }
 
-/// Processes a packet that leaves this host. Returns `None` if it is not a reply of a server on
-/// this host. The result has a NIC only if the packet does not continue on its way.
+/// Processes a packet that leaves this host, and returns the return code that `finish` selects.
+/// `finish` gets `None` if the packet is not a reply of a server on this host. The result has a NIC
+/// only if the packet does not continue on its way.
 #[inline(always)]
-pub fn steer_reply<P: Hook>(packet: &mut P) -> Option<PacketResult> {
-    let ether_type = packet.ether_type()?;
-    match ether_type {
-        EthernetHeader::IPV4 => process_reply::<Ipv4, P>(packet),
-        EthernetHeader::IPV6 => process_reply::<Ipv6, P>(packet),
-        _ => None,
+pub fn steer_reply<P: Hook>(packet: &mut P, finish: impl Fn(Option<PacketResult>) -> i32) -> i32 {
+    match packet.ether_type() {
+        Some(EthernetHeader::IPV4) => finish(process_reply::<Ipv4, P>(packet)),
+        Some(EthernetHeader::IPV6) if Ipv6::is_used() => {
+            if packet.is_big() {
+                packet.hide_jumbo_option();
+            }
+            let code = finish(process_reply::<Ipv6, P>(packet));
+            if packet.is_big() {
+                packet.restore_jumbo_option();
+            }
+            code
+        }
+        _ => finish(None),
     }
 }
 
@@ -450,6 +492,9 @@ where
     context.verdict.silent = true;
     if context.verdict.reason == Reason::RefusalWithheld {
         report_refusal(context);
+    }
+    if may_be_jumbogram::<A, P>(packet) && datapath::replaces_network_header(context) {
+        packet.remove_jumbo_option();
     }
     if context.has_new_options != 0 {
         write_options::<A, P>(packet, context);

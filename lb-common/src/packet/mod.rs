@@ -57,6 +57,11 @@ pub trait Packet {
     fn may_be_merged(&self) -> bool {
         false
     }
+    /// Returns true if the packet may be one of [BIG TCP](crate::wire::big_tcp).
+    #[inline(always)]
+    fn is_big(&self) -> bool {
+        false
+    }
     /// Returns true if a socket of this host would get a packet with this key.
     #[inline(always)]
     fn has_socket<A: Address>(&self, _: &FlowKey<A>) -> bool {

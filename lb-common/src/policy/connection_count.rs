@@ -116,7 +116,7 @@ pub fn update_progress<A: Address, T: Tables<A>>(
 #[inline(always)]
 pub fn fin_number<A>(fin: &Segment<A>, direction: Direction) -> u32 {
     match direction {
-        Direction::Forward => fin.sequence.wrapping_add(u32::from(fin.payload) + 1),
+        Direction::Forward => fin.sequence.wrapping_add(fin.payload + 1),
         Direction::Reply => fin.acknowledgment,
     }
 }

@@ -168,7 +168,7 @@ fn update_record<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext<A
     }
     let is_stale = tables.generation(flow.target()) != flow.generation;
     if segment.payload != 0 && !is_stale {
-        let end = segment.sequence.wrapping_add(segment.payload as u32);
+        let end = segment.sequence.wrapping_add(segment.payload);
         update_bytes(tables, &key, flow.direction(), end);
     }
     let Some(forward) = tables.flow(&key) else {

@@ -35,7 +35,7 @@ pub struct Segment<A> {
     /// TTL (IPv4) or hop limit (IPv6).
     pub hops: u8,
     /// Length of the payload in bytes.
-    pub payload: u16,
+    pub payload: u32,
 }
 
 impl<N: NetworkHeader> Headers<N> {
@@ -50,7 +50,26 @@ impl<N: NetworkHeader> Headers<N> {
     #[inline(always)]
     pub fn check(&self, available: usize) -> Result<(), Reason> {
         self.network.carries_tcp()?;
-        let packet = self.network.packet_length();
+        self.check_length(self.network.packet_length(), available)
+    }
+
+    /// Like [`Self::check`], but also accepts [BIG TCP](super::big_tcp) if `is_big`. Returns the
+    /// length of the packet.
+    ///
+    /// # Errors
+    /// The reason why the packet is passed to the host.
+    #[inline(always)]
+    pub fn checked_length(&self, available: usize, is_big: bool) -> Result<u32, Reason> {
+        self.network.carries_tcp()?;
+        let length = match is_big && self.network.lacks_length() {
+            true => available as u32,
+            false => self.network.packet_length(),
+        };
+        self.check_length(length, available).map(|()| length)
+    }
+
+    #[inline(always)]
+    fn check_length(&self, packet: u32, available: usize) -> Result<(), Reason> {
         let header = self.tcp.length();
         if packet as usize > available
             || header < size_of::<TcpHeader>() as u16
@@ -64,14 +83,20 @@ impl<N: NetworkHeader> Headers<N> {
     /// Returns the packet's data after parsing.
     #[inline(always)]
     pub fn segment(&self) -> Segment<N::Address> {
+        self.segment_with_length(self.network.packet_length())
+    }
+
+    /// Like [`Self::segment`], with the result of [`Self::checked_length`].
+    #[inline(always)]
+    pub fn segment_with_length(&self, length: u32) -> Segment<N::Address> {
         Segment {
             key: self.key(),
             flags: self.tcp.flags,
             sequence: self.tcp.sequence(),
             acknowledgment: self.tcp.acknowledgment(),
-            length: self.network.packet_length(),
+            length,
             hops: self.network.hops(),
-            payload: self.payload_length(),
+            payload: length.wrapping_sub(u32::from(N::LENGTH + self.tcp.length())),
         }
     }
 

@@ -121,6 +121,11 @@ impl NetworkHeader for Ipv4Header {
     }
 
     #[inline(always)]
+    fn lacks_length(&self) -> bool {
+        self.total_length == 0
+    }
+
+    #[inline(always)]
     fn source(&self) -> Ipv4 {
         Ipv4(load_word::<SOURCE, _>(self))
     }

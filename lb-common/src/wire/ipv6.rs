@@ -97,6 +97,11 @@ impl NetworkHeader for Ipv6Header {
     }
 
     #[inline(always)]
+    fn lacks_length(&self) -> bool {
+        self.payload_length == 0
+    }
+
+    #[inline(always)]
     fn source(&self) -> Ipv6 {
         Ipv6(load_words(&self.source))
     }

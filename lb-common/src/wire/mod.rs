@@ -1,6 +1,7 @@
 //! The wire format: addresses and headers in a packet.
 
 pub mod addr;
+pub mod big_tcp;
 pub mod checksum;
 pub mod eth;
 pub mod fragment;

@@ -55,6 +55,9 @@ pub trait NetworkHeader: Pod + Default + 'static {
     /// header, which may be wrong.
     fn packet_length(&self) -> u32;
 
+    /// Returns true if the length field is 0, as with [BIG TCP](super::big_tcp).
+    fn lacks_length(&self) -> bool;
+
     /// Returns the protocol number of the payload.
     fn protocol(&self) -> u8;
 

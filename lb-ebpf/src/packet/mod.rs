@@ -1,5 +1,6 @@
 //! Access to packets in the kernel's buffers, with bounds checks.
 
+mod jumbogram;
 mod socket_lookup;
 mod tc;
 mod xdp;
@@ -49,6 +50,22 @@ pub trait Hook: Packet {
     /// packet.
     #[inline(always)]
     fn queue_copy(&mut self) {}
+    /// Hides the jumbo payload option of BIG TCP. Returns false if there is none. Otherwise, the caller
+    /// must restore or remove the option.
+    #[inline(always)]
+    fn hide_jumbo_option(&mut self) -> bool {
+        false
+    }
+    /// Restores a hidden option. Returns false if there is none.
+    #[inline(always)]
+    fn restore_jumbo_option(&mut self) -> bool {
+        false
+    }
+    /// Removes a hidden option. Returns false if there is none.
+    #[inline(always)]
+    fn remove_jumbo_option(&mut self) -> bool {
+        false
+    }
     /// Returns the return code of the program. It is never negative, except for -1.
     fn return_code(&self, result: &PacketResult) -> i32;
 }

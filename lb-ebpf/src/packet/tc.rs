@@ -25,6 +25,7 @@ use lb_common::tables::layout::{Pod, bytes_of};
 use lb_common::tables::queue::QueuedFrame;
 use lb_common::tables::verdict::PacketAction;
 use lb_common::wire::addr::Address;
+use lb_common::wire::big_tcp;
 use lb_common::wire::checksum::{self, Sum};
 use lb_common::wire::eth::{EthernetHeader, VlanTag};
 use lb_common::wire::frame::Headers;
@@ -33,7 +34,7 @@ use lb_common::wire::ipv6::Ipv6Header;
 use lb_common::wire::network::NetworkHeader;
 use lb_common::wire::tcp::{TcpHeader, TcpOptions};
 
-use super::{Buffer as _, Frame, Hook, socket_lookup};
+use super::{Buffer as _, Frame, Hook, jumbogram, socket_lookup};
 use crate::features::{self, FeatureSet};
 use crate::{firewall, kernel};
 
@@ -98,6 +99,13 @@ impl TcPacket {
         }
     }
 
+    /// Reads the length again, so that the verifier learns nothing about `self.length` from its use.
+    #[inline(always)]
+    pub(super) fn read_length(&self) -> usize {
+        // SAFETY: the kernel called us with this context.
+        unsafe { (&raw const (*self.context.skb.skb).len).read_volatile() as usize }
+    }
+
     /// Makes the first `needed` bytes accessible.
     ///
     /// In a packet from this host, the payload is elsewhere in memory. Copying a part of it to the
@@ -106,9 +114,7 @@ impl TcPacket {
     #[inline(always)]
     fn pull(&self, needed: usize) {
         if self.context.data() + needed > self.context.data_end() {
-            // SAFETY: the kernel called us with this context. The volatile read gets the length
-            // again, so that the verifier learns nothing about `self.length`.
-            let length = unsafe { (&raw const (*self.context.skb.skb).len).read_volatile() };
+            let length = self.read_length() as u32;
             // SAFETY: the context is the one that the kernel called us with, and there is no
             // reference to the packet yet. If this fails, headers are missing.
             unsafe { bpf_skb_pull_data(self.context.skb.skb, length.min(LINEAR_LENGTH as u32)) };
@@ -266,6 +272,21 @@ impl Hook for TcPacket {
         }
     }
 
+    #[inline(never)]
+    fn hide_jumbo_option(&mut self) -> bool {
+        jumbogram::hide_option(self).is_some()
+    }
+
+    #[inline(never)]
+    fn restore_jumbo_option(&mut self) -> bool {
+        jumbogram::restore_option(self).is_some()
+    }
+
+    #[inline(never)]
+    fn remove_jumbo_option(&mut self) -> bool {
+        jumbogram::remove_option(self).is_some()
+    }
+
     #[inline(always)]
     fn return_code(&self, result: &PacketResult) -> i32 {
         match result.verdict.action() {
@@ -295,6 +316,11 @@ impl Packet for TcPacket {
     #[inline(always)]
     fn available(&self) -> usize {
         self.bytes_from_network()
+    }
+
+    #[inline(always)]
+    fn is_big(&self) -> bool {
+        big_tcp::is_big(self.read_length())
     }
 
     #[inline(always)]

@@ -1,5 +1,6 @@
 //! How packets are forwarded: hooks, modes, address families, MTUs, resets and expiry.
 
+mod big_tcp;
 mod dsr;
 mod endurance;
 mod expiry;

@@ -22,6 +22,7 @@ fn the_agent_works_on_the_oldest_supported_kernel() {
     }
     let arguments = [
         "--exact",
+        "forwarding::big_tcp::variants::big_ipv6_packets_are_forwarded",
         "other_kernels::capture::xdpdump_shows_what_happens_to_packets",
         "other_kernels::life_cycle::variants::xdp_native",
         "other_kernels::neighbours::programs_of_the_host_reach_the_services_and_containers_are_not_affected",
@@ -36,5 +37,5 @@ fn the_agent_works_on_the_oldest_supported_kernel() {
         passed += usize::from(line.ends_with("... ok") || line == "ok");
     });
     assert_eq!(status.unwrap(), 0);
-    assert_eq!(passed, 3);
+    assert_eq!(passed, 4);
 }

@@ -14,6 +14,10 @@ use crate::lab::in_new_namespace;
 /// An optional part of the kernel.
 #[derive(Debug, Clone, Copy)]
 pub enum Feature {
+    /// IPv4 packets of more than 64 KiB.
+    BigTcpV4,
+    /// IPv6 packets of more than 64 KiB.
+    BigTcpV6,
     /// Redirecting received packets to an `ifb` interface.
     Ifb,
     /// Steering the `connect()` of a cgroup, and closing the sockets of other processes.
@@ -34,6 +38,8 @@ impl Feature {
     /// Returns what the kernel must have.
     pub fn requirement(self) -> &'static str {
         match self {
+            Self::BigTcpV4 => "BIG TCP for IPv4",
+            Self::BigTcpV6 => "BIG TCP for IPv6",
             Self::Ifb => "CONFIG_IFB, CONFIG_NET_CLS_U32 and CONFIG_NET_ACT_MIRRED",
             Self::Macvlan => "CONFIG_MACVLAN",
             Self::Mptcp => "CONFIG_MPTCP",
@@ -47,6 +53,8 @@ impl Feature {
     /// Uses the feature in a new network namespace.
     pub fn probe(self) -> Result<()> {
         in_new_namespace(|| match self {
+            Self::BigTcpV4 => require_version(6, 3),
+            Self::BigTcpV6 => require_version(5, 19),
             Self::Ifb => {
                 run("ip link add probe type ifb")?;
                 run("tc qdisc add dev lo clsact")?;
@@ -70,11 +78,18 @@ impl Feature {
 fn find_cgroup_hooks() -> Result<()> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     ensure!(mounts.contains(" - cgroup2 "), "no cgroup2 is mounted");
+    require_version(5, 18)
+}
+
+fn require_version(major: u32, minor: u32) -> Result<()> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let version = release
         .split('.')
         .map_while(|number| number.parse::<u32>().ok());
-    ensure!(version.ge([5, 18]), "it is older than 5.18");
+    ensure!(
+        version.ge([major, minor]),
+        "it is older than {major}.{minor}"
+    );
     Ok(())
 }
 
