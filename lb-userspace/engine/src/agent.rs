@@ -213,6 +213,11 @@ impl Agent {
                 self.planner.review(self.pools.keys());
                 Vec::new()
             }
+            Event::LroChanged { nics } => {
+                self.paths.lro_nics = nics;
+                self.planner.review(self.pools.keys());
+                Vec::new()
+            }
             Event::Detoured { server, why } => {
                 self.paths
                     .set_route(server, Err(why), Some(now), &mut self.planner);

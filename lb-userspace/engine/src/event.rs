@@ -2,6 +2,8 @@
 //!
 //! Events are facts that the `shell` has observed, not commands.
 
+mod lro_nics;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -12,6 +14,7 @@ use lb_api::{CheckCause, CheckCode};
 use lb_common::tables::target::{Hop, TargetId};
 use lb_common::wire::addr::Mac;
 use lb_config::{Config, Host, MemberList, Mode, PoolName, ReplicaTest, ServerKey, ServerName};
+pub use lro_nics::LroNics;
 
 pub use crate::host_rules::HostRules;
 use crate::server::agent_check::AgentReport;
@@ -48,6 +51,11 @@ pub enum Event {
     HostRules {
         /// All of them.
         rules: Arc<HostRules>,
+    },
+    /// The NICs whose merged packets the kernel path cannot forward have changed.
+    LroChanged {
+        /// All of them.
+        nics: LroNics,
     },
     /// Network interfaces of this host went down or came up again.
     LinksChanged {

@@ -56,8 +56,8 @@ pub use agent::replication::{Refusal, TargetDescription};
 pub use agent::status::Summary;
 pub use balancer::Balancer;
 pub use event::{
-    Answer, CheckReport, ClientFailure, Event, Identity, LookupFailure, NextHop, Outcome, Role,
-    RoleReport, SentinelLeader, WatchReport,
+    Answer, CheckReport, ClientFailure, Event, Identity, LookupFailure, LroNics, NextHop, Outcome,
+    Role, RoleReport, SentinelLeader, WatchReport,
 };
 pub use fate::table_of_open_connections;
 pub use lb_config::AdminState;

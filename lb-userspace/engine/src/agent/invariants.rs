@@ -50,6 +50,7 @@ impl BeforeEvent {
             Event::RouteChanged { .. }
             | Event::Detoured { .. }
             | Event::HostRules { .. }
+            | Event::LroChanged { .. }
             | Event::LinksChanged { .. }
             | Event::ConnectionsCounted { .. }
             | Event::Established { .. }

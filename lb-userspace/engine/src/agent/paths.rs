@@ -1,5 +1,6 @@
 //! Selects the path of new connections. They take the proxy while one of their servers has no next hop,
-//! or while the kernel path would bypass a rule of the host. An open connection keeps its path.
+//! or while the kernel path would bypass a rule of the host or lose the packets of LRO. An open
+//! connection keeps its path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +13,7 @@ use lb_config::{Config, Mode, PoolName, Service};
 
 use crate::agent::planner::Planner;
 use crate::agent::{Agent, Pools};
-use crate::event::NextHop;
+use crate::event::{LroNics, NextHop};
 use crate::host_rules::{
     Finding, HostRules, RuleKind, ServiceFindings, Side, describe_findings, may_proxy_networks,
 };
@@ -26,6 +27,7 @@ pub(super) struct Paths {
     routes: Arc<BTreeMap<IpAddr, Result<NextHop, String>>>,
     /// For each IP address, the pools that have a server with this address.
     pools_by_address: Arc<BTreeMap<IpAddr, Vec<PoolName>>>,
+    pub lro_nics: LroNics,
     /// The servers behind an interface without the kernel program, such as a tunnel or a new bridge.
     detoured: BTreeSet<IpAddr>,
     /// The servers whose route has moved there, until a later check passes. While an interface is down,
@@ -191,6 +193,9 @@ impl Agent {
         if !self.config.may_take_proxy(service) {
             return service.mode;
         }
+        if !self.paths.lro_nics.is_empty() {
+            return Mode::Proxy;
+        }
         let is_proxied = self.present_mode(service) == Mode::Proxy;
         let needs_proxy = |server: SocketAddr| {
             self.reaches(service, server.ip()) && self.paths.next_hop(server.ip()).is_none()
@@ -251,7 +256,12 @@ impl Agent {
                 findings: self.paths.findings(service, servers),
             }
         });
-        describe_findings(&self.config, &self.paths.rules, &Vec::from_iter(services))
+        let lro = self.paths.lro_nics.concern(&self.config);
+        // The message about LRO explains all services that take the proxy.
+        let services = Vec::from_iter(services.filter(|it| lro.is_none() || !it.is_proxied));
+        let mut concerns = describe_findings(&self.config, &self.paths.rules, &services);
+        concerns.extend(lro);
+        concerns
     }
 
     fn kernel_services(&self) -> impl Iterator<Item = &Service> {

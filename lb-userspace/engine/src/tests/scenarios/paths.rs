@@ -164,6 +164,33 @@ fn new_connections_take_the_proxy_only_while_their_server_needs_it() {
 }
 
 #[test]
+fn lro_selects_the_proxy_if_the_file_allows_it_and_ends_no_connection() {
+    let lro = |nic: Option<&str>| Event::LroChanged {
+        nics: crate::LroNics(nic.map(str::to_owned).into_iter().collect()),
+    };
+    for (config, takes_proxy) in [(with_fallback(), true), (write_and_read(), false)] {
+        let mut test = TestAgent::with_leader(config);
+        let rules = Arc::new(HostRules {
+            is_loaded: true,
+            ..HostRules::default()
+        });
+        test.handle(Event::HostRules { rules });
+        assert_eq!(reset_targets(&test.handle(lro(Some("eth0")))), []);
+        assert_eq!(is_proxied(&test.agent, WRITE), takes_proxy);
+        assert_eq!(test.writer(), Some(1));
+        let [concern] = &test.agent.path_concerns()[..] else {
+            panic!("{:?}", test.agent.path_concerns());
+        };
+        assert_eq!(concern.what.contains("the proxy serves"), takes_proxy);
+        assert!(concern.mend.contains("`ethtool -K eth0 lro off`"));
+
+        assert_eq!(reset_targets(&test.handle(lro(None))), []);
+        assert!(!is_proxied(&test.agent, WRITE));
+        assert_eq!(test.agent.path_concerns(), []);
+    }
+}
+
+#[test]
 fn another_mode_ends_no_connection() {
     for algorithm in [Algorithm::Maglev, Algorithm::First] {
         let file = |mode| {
