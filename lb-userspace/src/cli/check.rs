@@ -9,7 +9,8 @@ use lb_checks::credentials;
 use lb_config::text::printable;
 use lb_config::{Config, LoadError, Problem, explain_io_error};
 use lb_host::network::host_checks::{
-    predict_concerns, predict_hook_concern, predict_rule_concerns, predict_source_concern,
+    predict_concerns, predict_hook_concern, predict_lro_concern, predict_rule_concerns,
+    predict_source_concern,
 };
 use lb_host::network::nics::Nics;
 use lb_host::process::log;
@@ -250,6 +251,7 @@ fn check(
         let expanded = config.clone().expand_wildcards(&addresses);
         let mut concerns = predict_concerns(&expanded, &nics, &own);
         concerns.extend(runtime.block_on(predict_rule_concerns(&expanded, &nics)));
+        concerns.extend(runtime.block_on(predict_lro_concern(&config, &nics)));
         concerns.extend(runtime.block_on(predict_hook_concern(&config, &nics)));
         concerns.extend(runtime.block_on(predict_source_concern(&config, &nics)));
         concerns.extend(predict_container_concern(&config, file, &status));

@@ -17,6 +17,8 @@ use crate::fixture::{Site, WAIT_TIMEOUT, ip};
 /// The model and the driver of the card that connects the lab's switch to the balancer's cards.
 pub const SWITCH_CARD: &str = "e1000";
 
+const PATIENT_CHECK: &str = r#"interval = "1s", timeout = "10s", rise = 1, fall = 10"#;
+
 /// Returns a lab in which the switch has the card `wire`, and the balancer has only the cards `card0`
 /// and so on.
 fn lab_with_cards() -> Lab {
@@ -69,6 +71,50 @@ fn tc_on_a_bond_with_a_vlan() {
     check(lab, Hook::Tc, "card0");
 }
 
+#[test]
+#[ignore = "takes the machine's cards; `drivers` starts a virtual machine for it"]
+fn lro() {
+    let lab = lab_with_cards();
+    ip(lab.switch(), "link set wire master br0 up");
+    ip(lab.balancer(), &format!("link set card0 name {NIC}"));
+    bring_up(&lab);
+    let builder = Site::builder().lab(lab).hook(Hook::Tc).leader_serves(echo);
+    let mut site = builder.start_with(|configuration| {
+        configuration.check = PATIENT_CHECK.to_owned();
+        configuration.interfaces.clear();
+    });
+    let fix = format!("ethtool -K {NIC} lro off");
+    let has_lro = |site: &Site| {
+        site.nic("ethtool", &["-k"])
+            .contains("large-receive-offload: on")
+    };
+    let transfers_in_kernel = |site: &Site| {
+        assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
+        bulk::echo(site.client(), site.family().write(), 200_000, 1).unwrap();
+        site.balancer.stats().unwrap().packets("forward") > 0
+    };
+    let changes = carrier_changes(&site, NIC);
+
+    println!("step: with a configured hook, the proxy steps in");
+    assert!(has_lro(&site));
+    assert!(site.lb_output(&["status"]).contains(&fix));
+    assert!(!transfers_in_kernel(&site));
+
+    println!("step: `auto` keeps the hook, and switches LRO off");
+    site.stop_for_restart();
+    let toml = site
+        .configuration
+        .to_toml()
+        .replacen("\"tc\"", "\"auto\"", 1);
+    fs::write(site.balancer.configuration(), toml).unwrap();
+    site.balancer.start_process().unwrap();
+    site.wait_for_all_targets();
+    assert!(!has_lro(&site));
+    assert!(!site.lb_output(&["status"]).contains(&fix));
+    assert!(wait_until(WAIT_TIMEOUT, || transfers_in_kernel(&site)));
+    assert_eq!(carrier_changes(&site, NIC), changes);
+}
+
 /// Returns how often the link of a card has come or gone.
 fn carrier_changes(site: &Site, card: &str) -> u64 {
     let host = site.lab.balancer().name();
@@ -80,16 +126,20 @@ fn carrier_changes(site: &Site, card: &str) -> u64 {
         .unwrap()
 }
 
-fn check(lab: Lab, hook: Hook, card: &str) {
+fn bring_up(lab: &Lab) {
     let (own, length) = (address::BALANCER, address::PREFIX_LENGTH);
     ip(
         lab.balancer(),
         &format!("address add {own}/{length} dev {NIC}"),
     );
     ip(lab.balancer(), &format!("link set {NIC} up"));
+}
+
+fn check(lab: Lab, hook: Hook, card: &str) {
+    bring_up(&lab);
     let builder = Site::builder().lab(lab).hook(hook).leader_serves(echo);
     let mut site = builder.start_with(|configuration| {
-        configuration.check = r#"interval = "1s", timeout = "10s", rise = 1, fall = 10"#.to_owned();
+        configuration.check = PATIENT_CHECK.to_owned();
         configuration.write_service = "queue_timeout = \"2m\"".to_owned();
     });
     let describe = |site: &Site| site.lb_output(&["stats"]) + &site.balancer.output();

@@ -36,6 +36,11 @@ fn native_xdp_on_vmxnet3() {
 }
 
 #[test]
+fn lro_on_vmxnet3() {
+    run(&["vmxnet3"], "lro");
+}
+
+#[test]
 fn native_xdp_on_virtio() {
     run(&["virtio-net-pci"], "native_xdp");
 }

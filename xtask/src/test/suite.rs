@@ -50,7 +50,7 @@ pub enum Suite {
     Bench,
     /// packet capture and the host's own clients, on Debian's oldest kernel
     OldestKernel,
-    /// native XDP on igb, vmxnet3 and virtio, and TC on a bond with a VLAN, in an emulator
+    /// native XDP on igb, vmxnet3 and virtio, LRO on vmxnet3, and TC on a bond with a VLAN, in an emulator
     Drivers,
     /// each hook on Debian's kernels; up to ten minutes for each kernel
     Kernels,

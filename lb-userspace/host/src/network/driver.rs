@@ -1,4 +1,4 @@
-//! Asks the driver of a NIC for its name and its offloads, as `ethtool` does.
+//! Asks the driver of a NIC for its name and its offloads, and changes them, as `ethtool` does.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -7,6 +7,8 @@ use std::os::unix::net::UnixDatagram;
 // The commands of `SIOCETHTOOL`.
 const GET_DRIVER: u32 = 0x03;
 const GET_STRINGS: u32 = 0x1b;
+const GET_FLAGS: u32 = 0x25;
+const SET_FLAGS: u32 = 0x26;
 const GET_SET_LENGTH: u32 = 0x37;
 const GET_FEATURES: u32 = 0x3a;
 
@@ -21,6 +23,9 @@ pub(super) const LRO: &str = "rx-lro";
 /// The feature of a NIC that merges segments in a way that the kernel can undo.
 pub(super) const HARDWARE_GRO: &str = "rx-gro-hw";
 
+/// The driver of Hyper-V and Azure.
+pub(super) const NETVSC: &str = "hv_netvsc";
+
 /// Returns the name of the driver.
 pub(super) fn name(nic: &str) -> io::Result<String> {
     // `struct ethtool_drvinfo` has 196 bytes.
@@ -31,6 +36,13 @@ pub(super) fn name(nic: &str) -> io::Result<String> {
 /// Returns true if the NIC has this feature, and it is on.
 pub(super) fn has_feature(nic: &str, feature: &str) -> bool {
     read_feature(nic, feature).unwrap_or(false)
+}
+
+/// Switches large receive offload off.
+pub(super) fn disable_lro(nic: &str) -> io::Result<()> {
+    const ETH_FLAG_LRO: u32 = 1 << 15;
+    let flags = ask(nic, &[GET_FLAGS], 2)?[1];
+    ask(nic, &[SET_FLAGS, flags & !ETH_FLAG_LRO], 2).map(drop)
 }
 
 fn read_feature(nic: &str, feature: &str) -> io::Result<bool> {

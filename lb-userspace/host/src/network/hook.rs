@@ -8,9 +8,9 @@ use std::net::IpAddr;
 
 use lb_config::{Config, Hook, Mode};
 
-use super::driver;
 use super::next_hops::{is_routable, virtual_link_kinds};
 use super::nics::{Nic, Nics};
+use super::{driver, lro};
 
 /// What native XDP does to a NIC.
 pub const LINK_WARNING: &str = "many drivers take the link down for seconds when native XDP is \
@@ -84,11 +84,21 @@ fn select(cards: &[Card], other_use: Option<String>, prefers_xdp: bool) -> (Hook
     if cards.windows(2).any(differs) {
         let reason = "the interfaces differ in driver or MTU, so only some of them may take XDP";
         (Hook::Tc, reason.to_owned())
-    } else if let Some(name) = name_if(|card| card.has_lro) {
+    } else if let Some(name) = name_if(|card| card.has_lro && lro::prevents_xdp(&card.driver)) {
+        (Hook::Tc, format!("{name} refuses XDP while LRO is on"))
+    } else if let Some(name) =
+        name_if(|card| card.has_lro && !lro::is_disabled_by_auto(&card.driver))
+    {
         let reason = format!("{name} merges packets (LRO), which TC cannot forward");
         (Hook::XdpNative, reason)
     } else if prefers_xdp {
         (Hook::XdpNative, "--prefer-xdp".to_owned())
+    } else if cards.len() > 1 {
+        // mlx5 and i40e cannot send on a CPU whose number is not below the number of their queues.
+        let reason = "some drivers lose the packets that XDP redirects between interfaces";
+        (Hook::Tc, reason.to_owned())
+    } else if let Some(name) = name_if(|card| card.driver == driver::NETVSC) {
+        (Hook::Tc, format!("{name} would copy each packet for XDP"))
     } else if let Some(name) = name_if(|card| card.has_hardware_gro) {
         let reason = format!("XDP would switch off the receive offloads of {name}");
         (Hook::Tc, reason)
@@ -143,9 +153,15 @@ mod tests {
         // On a host that only balances, on any other host, and with `prefers_xdp`.
         for (cards, expected) in [
             (vec![igb()], [xdp, tc, xdp]),
-            (vec![igb(), igb()], [xdp, tc, xdp]),
+            (vec![igb(), igb()], [tc, tc, xdp]),
             (vec![virtio()], [tc, tc, xdp]),
-            (vec![card("vmxnet3", true, false)], [xdp, xdp, xdp]),
+            (vec![card("vmxnet3", true, false)], [xdp, tc, xdp]),
+            (vec![card("atlantic", true, false)], [xdp, xdp, xdp]),
+            (vec![card("atlantic", true, false); 2], [xdp, xdp, xdp]),
+            (vec![card("mlx5_core", true, false)], [tc, tc, tc]),
+            (vec![card("mlx5_core", false, false)], [xdp, tc, xdp]),
+            (vec![card("hv_netvsc", true, false)], [tc, tc, tc]),
+            (vec![card("hv_netvsc", false, false)], [tc, tc, xdp]),
             (vec![igb(), card("e1000", false, false)], [tc, tc, tc]),
             (vec![igb(), jumbo], [tc, tc, tc]),
         ] {

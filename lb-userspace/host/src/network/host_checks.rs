@@ -2,7 +2,6 @@
 
 mod firewall;
 mod ipsec;
-mod lro;
 mod missed_clients;
 mod netlink;
 mod other_nics;
@@ -27,9 +26,9 @@ use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::default_interfaces;
 use super::hook::{HookAdvice, LINK_WARNING};
 use super::nics::{NicUpdates, Nics};
+use super::{default_interfaces, lro};
 
 /// Time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -119,16 +118,40 @@ pub fn predict_concerns(config: &Config, nics: &Nics, own: &[SocketAddr]) -> Vec
     concerns
 }
 
-/// Returns a warning if an agent with `config` would attach native XDP to a card.
-pub async fn predict_hook_concern(config: &Config, nics: &Nics) -> Option<Concern> {
+/// Returns `config` with the interfaces and the hook that an agent would try first, and whether these
+/// interfaces are cards.
+async fn predict_hook(config: &Config, nics: &Nics) -> (Config, Hook, bool) {
     let mut config = config.clone();
     if config.needs_default_interfaces() {
         config.interfaces = default_interfaces::select(&config, nics).await;
+        config.has_default_interfaces = true;
     }
     let advice = HookAdvice::read(&config, nics, false).await;
     let hook = Some(config.hook).filter(|&hook| hook != Hook::Auto);
-    let is_native = hook.unwrap_or(advice.hook) == Hook::XdpNative;
-    (is_native && advice.has_card).then(|| Concern {
+    (config, hook.unwrap_or(advice.hook), advice.has_card)
+}
+
+/// Returns a warning if LRO would hinder an agent with `config`.
+pub async fn predict_lro_concern(config: &Config, nics: &Nics) -> Option<Concern> {
+    let (config, hook, _) = predict_hook(config, nics).await;
+    let merging = lro::predict(&config, nics);
+    let concern = merging.concern(&config)?;
+    match hook {
+        Hook::Tc => Some(concern),
+        Hook::XdpNative => Some(Concern {
+            urgency: Urgency::Note,
+            what: format!("{merging}, which TC cannot forward, and some drivers refuse XDP then."),
+            ..concern
+        }),
+        // The kernel switches LRO off for generic XDP.
+        _ => None,
+    }
+}
+
+/// Returns a warning if an agent with `config` would attach native XDP to a card.
+pub async fn predict_hook_concern(config: &Config, nics: &Nics) -> Option<Concern> {
+    let (config, hook, has_card) = predict_hook(config, nics).await;
+    (hook == Hook::XdpNative && has_card).then(|| Concern {
         urgency: Urgency::Note,
         what: format!(
             "lb will attach native XDP to {}:",
@@ -174,21 +197,15 @@ pub struct HostChecks {
 }
 
 impl HostChecks {
-    /// Starts the tasks that check the host. `hook` is the hook in use. The clients that lb misses
-    /// are added to `missed_clients`.
+    /// Starts the tasks that check the host. The clients that lb misses are added to
+    /// `missed_clients`.
     #[must_use]
-    pub fn start(
-        config: &Config,
-        hook: Hook,
-        nics: NicUpdates,
-        missed_clients: MissedClients,
-    ) -> Self {
+    pub fn start(config: &Config, nics: NicUpdates, missed_clients: MissedClients) -> Self {
         let (settings, receiver) = watch::channel(Settings::of(config));
         let (sender, concerns) = watch::channel(Vec::new());
         let reserved_ports = Arc::new(Mutex::new(ReservedPorts::default()));
         let checker = Checker {
             nics: nics.clone(),
-            hook,
             reserved_ports: Arc::clone(&reserved_ports),
             firewall: None,
             firewall_due: Instant::now(),
@@ -234,7 +251,6 @@ impl HostChecks {
 
 struct Checker {
     nics: NicUpdates,
-    hook: Hook,
     reserved_ports: Arc<Mutex<ReservedPorts>>,
     /// The last result for the firewall.
     firewall: Option<Concern>,
@@ -284,9 +300,6 @@ impl Checker {
             return concerns;
         }
         concerns.extend(other_nics::check(&nics, settings));
-        if self.hook == Hook::Tc {
-            concerns.extend(lro::check(&nics, &settings.interfaces));
-        }
         let ports = settings.snat_ports.as_ref();
         let ports = ports.and_then(|ports| self.reserved_ports.lock().check(ports));
         self.check_firewall(settings).await;

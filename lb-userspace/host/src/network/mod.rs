@@ -9,6 +9,7 @@ pub mod hook;
 pub mod host_checks;
 pub mod interface;
 pub mod link_mtus;
+pub mod lro;
 pub mod next_hops;
 pub mod nics;
 pub mod resolver;

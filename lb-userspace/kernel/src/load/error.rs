@@ -152,7 +152,8 @@ pub enum OpenError {
     #[error(
         "cannot attach the program to {interface} as xdp-native. Either its driver has no native \
          XDP, or its MTU (of a veth: the MTU of its peer) is too large, or it has no free queues \
-         for XDP (ENA: reduce the channels to half with `ethtool -L`). `dmesg` may show the cause. \
+         for XDP (ENA: reduce the channels to half with `ethtool -L`), or LRO is on \
+         (`ethtool -K {interface} lro off`). `dmesg` may show the cause. \
          Fix it, or set hook = \"tc\" or \"xdp-generic\""
     )]
     NoNativeXdp {

@@ -5,11 +5,12 @@ use std::time::Instant;
 
 use lb_api::Concern;
 use lb_common::tables::target::TargetId;
-use lb_config::Config;
+use lb_config::{Config, Hook};
 use lb_engine::{Agent, KernelTables, Op};
 use lb_host::network::frame_socket::FrameSocket;
 use lb_host::network::host_checks::{HostChecks, MissedClients, watch_rules};
 use lb_host::network::link_mtus::watch_link_mtus;
+use lb_host::network::lro;
 use lb_host::network::next_hops::{Callbacks, NextHopWatcher, WatchedAddresses};
 use lb_host::network::nics::{NicUpdates, Nics};
 use lb_host::network::routes::Routes;
@@ -105,6 +106,9 @@ impl KernelPath {
             host_events,
             nics,
         } = surroundings;
+        if datapath.hook == Hook::Tc {
+            lro::disable_or_watch(config, nics.clone(), events.clone());
+        }
         watch_rules(config, nics.clone(), events.clone());
         let routes = Routes::watch();
         let gate = Gate::start(&datapath, config, nics.clone(), routes.clone())?;
@@ -223,7 +227,7 @@ impl KernelPath {
 
     /// Starts the checks of the host. This may change a sysctl.
     pub(super) fn check_host(&mut self, config: &Config, nics: NicUpdates, missed: MissedClients) {
-        self.host_checks = Some(HostChecks::start(config, self.datapath.hook, nics, missed));
+        self.host_checks = Some(HostChecks::start(config, nics, missed));
     }
 
     /// Undoes [`Self::check_host`].

@@ -21,6 +21,7 @@ use keepalived::KeepalivedText;
 use lb_config::text::printable_lines;
 use lb_config::{Config, Sessions, System};
 use lb_host::network::default_interfaces::are_apart;
+use lb_host::network::host_checks::predict_lro_concern;
 use lb_host::network::nics::Nics;
 use lb_host::network::resolver::SystemResolver;
 use lb_host::process::log;
@@ -116,6 +117,7 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
         report.push(step.to_owned());
     }
     report.extend(text.describe_moved_ports().map(|note| format!("\n{note}")));
+    report.extend(runtime.block_on(lro_advice(&text)));
     let note = cluster.system.init.note.as_ref();
     report.extend(note.map(|note| format!("\n{}", fill_in(note, &cluster))));
     write!(out, "{text}")?;
@@ -165,6 +167,13 @@ fn add_peers(text: &mut ConfigText, layout: PeerLayout) -> Result<(), Failure> {
             Err(invalid(messages.join("\nlb: ")))
         }
     }
+}
+
+/// Returns a warning if LRO would hinder an agent with this file on this host.
+async fn lro_advice(text: &ConfigText) -> Option<String> {
+    let config = Config::parse(&text.to_string()).ok()?;
+    let concern = predict_lro_concern(&config, &Nics::read().await.ok()?).await?;
+    Some(format!("\nOn this host, {} {}", concern.what, concern.mend))
 }
 
 fn print_keepalived(file: &Path, out: &mut dyn Write) -> Result<(), Failure> {
