@@ -273,6 +273,7 @@ pub fn status() -> Status {
         connection_log: None,
         delay_ms: 0,
         problems: vec![],
+        proxied_at_vips: 0,
         proxied: 0,
         table_full: false,
         host_concerns: vec![],
