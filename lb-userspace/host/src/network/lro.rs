@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use lb_config::{Config, Hook};
+use lb_config::{Config, Hook, Mode};
 use lb_engine::{Event, LroNics};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -29,8 +29,17 @@ pub(super) fn prevents_xdp(driver: &str) -> bool {
     [driver::NETVSC, "gve", "ixgbe", "mlx5_core"].contains(&driver)
 }
 
+fn uses_kernel_path(config: &Config) -> bool {
+    config
+        .services
+        .values()
+        .any(|service| service.mode != Mode::Proxy)
+}
+
 fn may_disable(config: &Config, nic: &str) -> bool {
-    config.hook == Hook::Auto && driver::name(nic).is_ok_and(|name| is_disabled_by_auto(&name))
+    config.hook == Hook::Auto
+        && uses_kernel_path(config)
+        && driver::name(nic).is_ok_and(|name| is_disabled_by_auto(&name))
 }
 
 /// Returns the NICs that would have LRO if an agent with `config` used TC.
@@ -54,6 +63,8 @@ pub fn disable_or_watch(config: &Config, nics: NicUpdates, events: mpsc::Sender<
             Err(error) => warn!(interface, %error, "cannot switch LRO off"),
         }
     }
+    // If a reload adds the first such service, the status has the warning.
+    let is_problem = uses_kernel_path(config);
     let mut reported = LroNics::default();
     let mut report = move |events: &mpsc::Sender<Event>| {
         let nics = read_now();
@@ -64,6 +75,7 @@ pub fn disable_or_watch(config: &Config, nics: NicUpdates, events: mpsc::Sender<
                 .is_ok()
         {
             match nics.is_empty() {
+                _ if !is_problem => {}
                 true => info!("no longer a problem: LRO is off"),
                 false => warn!(
                     "{nics}, which the kernel path cannot forward. {}",
