@@ -43,7 +43,7 @@ pub fn steer<P: Hook>(packet: &mut P) -> i32 {
     }
 }
 
-#[inline(always)]
+#[inline(never)]
 fn pass<P: Hook>(packet: &P, reason: Reason) -> i32 {
     // XDP has counted the packet.
     if P::follows_xdp() {
@@ -143,7 +143,7 @@ where
         // The steps have changed the context through references of their own.
         let unfinished = Verdict::without_service(Reason::Unfinished);
         let verdict = Maps::context::<A>().map_or(unfinished, |context| context.verdict);
-        return finish(packet, length, &PacketResult { verdict, ifindex });
+        return finish_policy(packet, length, &PacketResult { verdict, ifindex });
     }
     // The host's NAT may have given a connection of the proxy other ports. If not, the host answers as
     // for any listening socket.
@@ -183,7 +183,13 @@ where
         write_tag::<A, P>(packet, context);
     }
     let verdict = context.verdict;
-    finish(packet, length, &PacketResult { verdict, ifindex })
+    finish_policy(packet, length, &PacketResult { verdict, ifindex })
+}
+
+/// Same as [`finish`]. The code for all verdicts is large, so the program has only one copy of it.
+#[inline(never)]
+fn finish_policy<P: Hook>(packet: &P, length: usize, result: &PacketResult) -> i32 {
+    finish(packet, length, result)
 }
 
 #[inline(never)]

@@ -248,6 +248,11 @@ impl SharedSelection for Maps {
     }
 }
 
+#[inline(never)]
+fn is_uncached_own_mac(key: u64) -> bool {
+    MACS.get_ptr(key).is_some() || MACS.get_ptr(MACS_KNOWN).is_none()
+}
+
 impl SharedTables for Maps {
     type LogEntry = LogEntry;
 
@@ -255,9 +260,7 @@ impl SharedTables for Maps {
     fn is_own_mac(&self, mac: Mac) -> bool {
         let key = mac.key();
         // A free element of the cache is 0.
-        (key != 0 && read(variables::cached_mac(key)) == key)
-            || MACS.get_ptr(key).is_some()
-            || MACS.get_ptr(MACS_KNOWN).is_none()
+        (key != 0 && read(variables::cached_mac(key)) == key) || is_uncached_own_mac(key)
     }
 
     #[inline(always)]
