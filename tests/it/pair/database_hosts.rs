@@ -135,6 +135,21 @@ mod variants {
         hosts.wait_for_connections(&ALL, sessions.len() + 1);
         hosts.power_off(0);
         hosts.move_vip(2);
+        for index in [1, 2] {
+            hosts.wait_for(index, "the loss of the leader and its balancer", |status| {
+                status.targets(WRITE_SERVICE).is_empty() && !status.peers[0].connected
+            });
+        }
+        // While the leader is silent, each survivor becomes the active balancer, and sends a full sync.
+        for active in [1, 2] {
+            hosts.move_vip(active);
+            let mut reader = Session::open(hosts.lab.client(), Family::V4.read());
+            for _ in 0..20 {
+                reader.assert_works();
+                thread::sleep(Duration::from_millis(200));
+            }
+        }
+        hosts.nodes[1].set_role(ReportedRole::leader(2));
         sessions.into_iter().for_each(Session::assert_reset);
     }
 

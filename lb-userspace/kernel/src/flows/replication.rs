@@ -565,14 +565,21 @@ impl ConnectionWriter {
     }
 
     /// Removes the connections that the other balancer, which is the active one, has not reported
-    /// since `start`, because they have ended. Returns their number.
+    /// since `start`, because they have ended. Only looks at the targets that `is_covered` selects.
+    /// Returns the number of removed connections.
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn remove_unreported(&self, start: Tick) -> io::Result<u64> {
+    pub fn remove_unreported(
+        &self,
+        start: Tick,
+        is_covered: &dyn Fn(TargetId) -> bool,
+    ) -> io::Result<u64> {
         let mut generations = Generations::of(&self.table.generations);
-        Ok(remove_unreported(&self.table.v4, &mut generations, start)?
-            + remove_unreported(&self.table.v6, &mut generations, start)?)
+        Ok(
+            remove_unreported(&self.table.v4, &mut generations, start, is_covered)?
+                + remove_unreported(&self.table.v6, &mut generations, start, is_covered)?,
+        )
     }
 }
 
@@ -580,6 +587,7 @@ fn remove_unreported<A: Family>(
     flows: &FamilyFlows<A>,
     generations: &mut Generations<'_>,
     start: Tick,
+    is_covered: &dyn Fn(TargetId) -> bool,
 ) -> io::Result<u64> {
     /// A connection that was never reported is only removed if it has been idle for this long. If
     /// it was active more recently, the other balancer may not know about it yet.
@@ -600,6 +608,7 @@ fn remove_unreported<A: Family>(
             // their timeout.
             if flow.direction() == Direction::Forward
                 && !is_reported
+                && is_covered(flow.target())
                 && !flow.progress().is_closed()
                 && !generations.is_stale(flow)?
             {

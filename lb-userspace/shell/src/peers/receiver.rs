@@ -1,6 +1,6 @@
 //! Receives the connections of the other balancer and adds them to the connection table.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -192,7 +192,7 @@ impl Receiver {
                     if let Some(start) = sync_start.take() {
                         let is_complete = completeness.record(self.link.leads_to_active());
                         let removed = match has_all_connections && is_complete {
-                            true => self.writer.remove_unreported(start)?,
+                            true => self.remove_ended(start)?,
                             false => 0,
                         };
                         let duration_ms = start.milliseconds_before(clock::now());
@@ -230,6 +230,16 @@ impl Receiver {
                 Message::Control(Control::Hello(_)) | Message::Unknown => {}
             }
         }
+    }
+
+    /// Removes the connections that the full sync since `start` has left out. Returns their number.
+    ///
+    /// The reports for a refused target, such as a silent leader, were ignored. Its connections may
+    /// still be open, and their idle clients need a reset when it is replaced.
+    fn remove_ended(&self, start: Tick) -> io::Result<u64> {
+        let accepted = BTreeSet::from_iter(self.targets.values().map(|version| version.target));
+        let is_covered = |target| self.refused.is_empty() || accepted.contains(&target);
+        self.writer.remove_unreported(start, &is_covered)
     }
 
     /// Checks again whether refused targets are accepted now, for example because their server is
