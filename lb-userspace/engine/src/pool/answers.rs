@@ -39,7 +39,13 @@ impl Pool {
         let without_role =
             (self.is_cluster() && !self.has_roles() && has_identity).then(RoleReport::default);
         let mut answer = report.role.clone().or(without_role)?;
-        answer.is_error = answer.role == Role::Unknown && self.members[index].is_error(report);
+        let is_shared = || {
+            let mut members = self.members.iter().enumerate();
+            members
+                .any(|(other, member)| other != index && member.last_denial == report.http_status)
+        };
+        answer.is_error =
+            answer.role == Role::Unknown && self.members[index].is_error(report, is_shared);
         Some(answer)
     }
 

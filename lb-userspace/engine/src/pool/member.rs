@@ -59,6 +59,8 @@ pub struct Member {
     pub last_check: Option<(CheckReport, Instant)>,
     /// How many checks in a row have had the HTTP status of the last one.
     same_status: u32,
+    /// The HTTP status of the last check that it has failed with one. It is kept while the server leads.
+    pub(crate) last_denial: Option<u16>,
     /// Values from its agent check.
     pub agent_check: AgentCheckState,
     /// Why the last agent check failed.
@@ -138,6 +140,7 @@ impl Member {
             failing_tests: Vec::new(),
             last_check: None,
             same_status: 0,
+            last_denial: None,
             agent_check: AgentCheckState::default(),
             agent_check_error: None,
             circuit: Circuit::default(),
@@ -219,6 +222,7 @@ impl Member {
     /// Stores a check as the last one.
     pub(crate) fn set_last_check(&mut self, report: CheckReport, now: Instant) {
         self.same_status = self.count_status(&report);
+        self.last_denial = report.http_status.or(self.last_denial);
         self.last_check = Some((report, now));
     }
 
@@ -232,14 +236,18 @@ impl Member {
         }
     }
 
-    /// Returns true if the status of a new check says nothing about the server's role.
-    pub(crate) fn is_error(&self, report: &CheckReport) -> bool {
+    /// Returns true if the status of a new check says nothing about the server's role. `is_shared`
+    /// tells whether it is the last denial of another server, too.
+    pub(crate) fn is_error(&self, report: &CheckReport, is_shared: impl FnOnce() -> bool) -> bool {
+        let is_lasting = self.count_status(report) >= LASTING_CHECKS;
         match report.http_status {
             None | Some(200 | 503) => false,
-            Some(401 | 403 | 408 | 500..) => true,
+            // Some programs report "not the leader" as an error. Then all their followers do.
+            Some(403 | 500) => !(is_lasting && is_shared()),
+            Some(401 | 408 | 501..) => true,
             // The followers of orchestrator answer 404, and those of Vault 429 or 473. But so does a
             // leader that is overloaded for a moment.
-            Some(_) => self.count_status(report) < LASTING_CHECKS,
+            Some(_) => !is_lasting,
         }
     }
 

@@ -158,6 +158,7 @@ fn only_503_or_a_lasting_status_shows_that_a_raft_leader_has_stepped_down() {
     let cases = [
         (503, 1, true),
         (500, 1, false),
+        (500, 9, false),
         (502, 9, false),
         (429, 2, false),
         (404, 3, true),
@@ -180,6 +181,24 @@ fn only_503_or_a_lasting_status_shows_that_a_raft_leader_has_stepped_down() {
             let writer = if has_stepped_down { Some(1) } else { otherwise };
             expect(&mut test, &[([LEADS, successor, NotLeader], 2, writer)]);
         }
+    }
+}
+
+#[test]
+fn a_raft_leader_is_elected_again_although_all_followers_answer_with_an_error() {
+    for status in [403, 500] {
+        let mut test = start(|role| role.evidence = Evidence::Raft);
+        for (leader, follower) in [(1, 2), (2, 1)] {
+            for _ in 0..3 {
+                test.answer(follower, NotLeader, |report| {
+                    report.http_status = Some(status)
+                });
+                test.check(leader, LEADS);
+                test.check(3, Refused);
+            }
+            assert_eq!(test.writer(), Some(leader), "{status}");
+        }
+        expect(&mut test, &[([LEADS, Refused, Refused], 2, Some(1))]);
     }
 }
 
