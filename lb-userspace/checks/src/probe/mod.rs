@@ -88,7 +88,8 @@ use watch::{ReportSender, Watch};
 /// All checks. Dropping this ends them.
 #[derive(Debug)]
 pub struct Probes {
-    running: BTreeMap<ServerKey, ProbedServer>,
+    /// Boxed, because ascending keys leave the nodes of the map half empty.
+    running: BTreeMap<ServerKey, Box<ProbedServer>>,
     scheduler: CheckScheduler,
     limits: ConnectionLimits,
     thread: Handle,
@@ -202,12 +203,12 @@ impl Probes {
         let configured: BTreeMap<ServerKey, (&Pool, &Server)> = servers(config)
             .map(|(pool, server)| (server_key(pool, server), (pool, server)))
             .collect();
-        let removed = |name: &ServerKey, probed_server: &mut ProbedServer| {
+        let removed = |name: &ServerKey, probed_server: &mut Box<ProbedServer>| {
             let found = configured.get(name);
             found.is_none_or(|(pool, server)| !probed_server.settings.matches(pool, server))
         };
         let removed = self.running.extract_if(.., removed);
-        let (names, mut removed): (_, Vec<ProbedServer>) = removed.unzip();
+        let (names, mut removed): (_, Vec<_>) = removed.unzip();
         let checks = removed
             .iter()
             .map(|probed_server| probed_server.check_id)
@@ -261,7 +262,7 @@ impl Probes {
                 database,
                 peer,
             };
-            self.running.insert(name, probed_server);
+            self.running.insert(name, Box::new(probed_server));
         }
     }
 
@@ -386,7 +387,8 @@ impl Probes {
     }
 
     fn running(&self, pool: &PoolName, server: &ServerName) -> Option<&ProbedServer> {
-        self.running.get(&(pool.clone(), server.clone()))
+        let key = (pool.clone(), server.clone());
+        self.running.get(&key).map(Box::as_ref)
     }
 }
 

@@ -12,7 +12,7 @@ use crate::record::Record;
 
 /// The saved records, each with its entry in the file. So a change in one of a thousand pools does
 /// not serialize all of them.
-pub(super) type SavedRecords = BTreeMap<PoolName, (Record, String)>;
+pub(super) type SavedRecords = BTreeMap<PoolName, (Record, Box<str>)>;
 
 impl Balancer {
     /// Returns the action that saves the records, if they have changed.
@@ -30,7 +30,8 @@ impl Balancer {
             self.saved_records.remove(&pool);
             if let Some(record) = record {
                 let entry = format!("{}: {}", to_json(&pool), to_json(record));
-                self.saved_records.insert(pool, (record.clone(), entry));
+                self.saved_records
+                    .insert(pool, (record.clone(), entry.into()));
             }
         }
         has_changed.then(|| {
