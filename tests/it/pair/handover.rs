@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 
-use lb_tests::balancer::Hook;
+use lb_tests::balancer::{Hook, POOL};
 use lb_tests::lab::address::Family;
 use lb_tests::lab::{NIC, firewall};
 use lb_tests::privileged;
@@ -61,11 +61,7 @@ fn check_proxied_service(family: Family) {
         "{refusal}"
     );
 
-    // No peer takes the VIP, as in a quick restart of keepalived.
-    for (verb, has_vip) in [("delete", false), ("add", true)] {
-        hosts.change_address(0, verb);
-        wait_for_vip(&hosts, has_vip);
-    }
+    remove_vip_briefly(&hosts);
     writer.assert_works();
     writer.close_from_server();
     hosts.wait_for(0, "an empty proxy", |status| status.proxied == 0);
@@ -78,6 +74,14 @@ fn check_proxied_service(family: Family) {
     hosts.move_vip(1);
     late_writer.assert_reset();
     reader.assert_works();
+}
+
+/// No peer takes the VIP of the first balancer meanwhile, as in a quick restart of keepalived.
+fn remove_vip_briefly(hosts: &Hosts) {
+    for (verb, has_vip) in [("delete", false), ("add", true)] {
+        hosts.change_address(0, verb);
+        wait_for_vip(hosts, has_vip);
+    }
 }
 
 /// Waits until the first balancer has told its peer whether it has the VIP.
@@ -102,6 +106,46 @@ mod variants {
     fn proxied_sessions_count_as_lost_with_ipv6() {
         privileged!();
         check_proxied_service(Family::V6);
+    }
+
+    #[test]
+    fn proxied_sessions_stay_while_a_peer_only_has_another_vip() {
+        privileged!();
+        const OTHER_VIP: &str = "192.0.2.100";
+        let mut hosts = Hosts::start_with(Hook::Tc, FAMILY, "nat", |configuration| {
+            configuration.write_service += &format!(
+                "mode = \"proxy\"\n[service.other]\nlisten = \"{OTHER_VIP}:5000\"\n\
+                 pool = \"{POOL}\"\nroute = \"any\"\nmode = \"proxy\"\n"
+            );
+        });
+        ip(
+            hosts.host(1),
+            &format!("address add {OTHER_VIP}/32 dev {NIC}"),
+        );
+        hosts.move_vip(0);
+        wait_for_vip(&hosts, true);
+        let mut writer = Session::open(hosts.lab.client(), FAMILY.write());
+        remove_vip_briefly(&hosts);
+        writer.assert_works();
+    }
+
+    #[test]
+    fn proxied_sessions_are_reset_if_the_vip_has_moved_during_a_restart() {
+        privileged!();
+        let mut hosts = Hosts::start_with(Hook::Tc, FAMILY, "nat", |configuration| {
+            configuration.write_service += "mode = \"proxy\"\n";
+        });
+        hosts.balancers[0].terminate().unwrap();
+        hosts.balancers[0].use_descriptor_store().unwrap();
+        hosts.balancers[0].start_process().unwrap();
+        hosts.wait_until_connected(0);
+        hosts.move_vip(0);
+        let writer = Session::open(hosts.lab.client(), FAMILY.write());
+
+        hosts.balancers[0].terminate().unwrap();
+        hosts.move_vip(1);
+        hosts.balancers[0].start_process().unwrap();
+        writer.assert_reset();
     }
 
     #[test]

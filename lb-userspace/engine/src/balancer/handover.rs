@@ -34,17 +34,20 @@ impl Balancer {
             .collect()
     }
 
-    /// Resets the proxy's connections at the addresses that this host has lost. Until a peer has the
-    /// VIP, an address may come back, as in a restart of keepalived.
-    fn release_addresses(&mut self, has_moved: bool) {
-        let own = &self.network.addresses;
-        self.held_addresses.extend(own);
-        if has_moved {
-            let lost = self
-                .held_addresses
-                .extract_if(.., |held| !own.contains(held));
-            self.actions.extend(lost.map(BalancerAction::ResetProxied));
-        }
+    /// Resets the proxy's connections at the VIPs that have moved to a peer, also before this agent
+    /// started. Until a peer has a VIP, it may come back, as in a restart of keepalived.
+    fn release_moved_vips(&mut self, now: Instant) {
+        let peer_vips = self
+            .coordination
+            .iter()
+            .flat_map(|peers| peers.peer_vips(now));
+        let moved: BTreeSet<IpAddr> = peer_vips
+            .filter(|vip| !self.network.addresses.contains(vip))
+            .collect();
+        let newly_moved = moved.difference(&self.moved_vips).copied();
+        self.actions
+            .extend(newly_moved.map(BalancerAction::ResetProxied));
+        self.moved_vips = moved;
     }
 
     /// Ends the handover of the listeners whose addresses have moved.
@@ -54,7 +57,7 @@ impl Balancer {
             .coordination
             .iter()
             .any(|peers| peers.has_peer_vip(now));
-        self.release_addresses(has_moved);
+        self.release_moved_vips(now);
         let (mut departed, since) = self.departure.take().unwrap_or((BTreeSet::new(), now));
         let own_addresses = &self.network.addresses;
         let (mut paused, mut is_gone) = (BTreeSet::new(), false);
@@ -82,7 +85,7 @@ impl Balancer {
             for listen in self.listen_addresses(listener) {
                 if !own_addresses.contains(&listen.ip()) {
                     on_commit.push(BalancerAction::AbandonWaiting(listen));
-                    // Otherwise, the end of the pause would run requests that nobody can answer.
+                    // Otherwise, the end of the pause would run requests whose answers reach no client.
                     self.actions
                         .push_back(BalancerAction::ResetProxied(listen.ip()));
                 }

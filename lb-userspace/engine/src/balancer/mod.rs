@@ -56,8 +56,8 @@ pub struct Balancer {
     coordination: Option<Coordination>,
     saved_records: records::SavedRecords,
     departure: Departure,
-    /// The addresses of this host, and those that it has lost while no peer had the VIP.
-    held_addresses: BTreeSet<IpAddr>,
+    /// The VIPs that only other balancers had in the last round.
+    moved_vips: BTreeSet<IpAddr>,
     last_request: RequestId,
     /// The answers that wait for the confirmations of the other balancers.
     unconfirmed: BTreeMap<RequestId, Response>,

@@ -46,7 +46,8 @@ impl Balancer {
     }
 
     pub(super) fn agree_on_choices(&mut self, clock: Clock) {
-        let (services, has_vip) = (self.agent.first_choices().into_keys(), self.has_vip());
+        let services = self.agent.first_choices().into_keys();
+        let has_vip = !self.own_vips().is_empty();
         let Some(coordination) = &mut self.coordination else {
             return;
         };
@@ -64,14 +65,15 @@ impl Balancer {
         resetting: Vec<DrainingTarget>,
         clock: Clock,
     ) {
-        let (agent, has_vip) = (&self.agent, self.has_vip());
+        let (agent, vips) = (&self.agent, self.own_vips());
         let Some(coordination) = &mut self.coordination else {
             return;
         };
         let mut draining = agent.draining(clock.now);
         draining.retain(|target| !drained.contains(&TargetId(target.id)));
         let outlook = Outlook {
-            fitness: coordination.rate(agent, health, has_vip, clock.now),
+            fitness: coordination.rate(agent, health, !vips.is_empty(), clock.now),
+            vips,
             paused: agent.services_in(ServiceState::Paused),
             draining: draining
                 .into_iter()
@@ -109,8 +111,8 @@ impl Balancer {
         }
     }
 
-    /// Returns true if this host has an address that moves between the balancers.
-    fn has_vip(&self) -> bool {
+    /// Returns the addresses of this host that move between the balancers.
+    fn own_vips(&self) -> BTreeSet<IpAddr> {
         let services = self.config().services.values();
         let mut vips: Vec<IpAddr> = services.filter_map(|service| service.vip()).collect();
         vips.retain(|vip| !vip.is_loopback());
@@ -118,6 +120,7 @@ impl Balancer {
         if vips.is_empty() {
             vips.clone_from(&self.config().snat.addresses);
         }
-        vips.iter().any(|vip| self.network.addresses.contains(vip))
+        vips.retain(|vip| self.network.addresses.contains(vip));
+        vips.into_iter().collect()
     }
 }

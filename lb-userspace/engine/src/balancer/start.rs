@@ -137,7 +137,7 @@ impl Startup {
             coordination,
             saved_records: SavedRecords::default(),
             departure: None,
-            held_addresses: Default::default(),
+            moved_vips: Default::default(),
             last_request: RequestId::default(),
             unconfirmed: BTreeMap::new(),
             actions,

@@ -146,6 +146,12 @@ impl Coordination {
         outlooks.any(|(_, outlook)| outlook.fitness.has_vip)
     }
 
+    /// Returns the VIPs that the other balancers have.
+    pub(crate) fn peer_vips(&self, now: Instant) -> impl Iterator<Item = IpAddr> {
+        let outlooks = self.outlooks(now);
+        outlooks.flat_map(|(_, outlook)| &outlook.vips).copied()
+    }
+
     /// Reads the notices that have arrived since the last round. Returns the balancers that have
     /// sent one, hang or have left.
     pub(crate) fn receive(

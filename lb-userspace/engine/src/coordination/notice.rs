@@ -3,6 +3,7 @@
 //! A notice is always complete, so a balancer that was disconnected only needs the latest notice.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use lb_api::{DrainingTarget, Fitness};
@@ -38,6 +39,8 @@ fn known_commands<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<ReportedCom
 pub struct Outlook {
     /// How well the balancer can serve clients.
     pub fitness: Fitness,
+    /// The VIPs that its host has. Release 0.5.0 lacks this, and ignores it.
+    pub vips: BTreeSet<IpAddr>,
     /// Its paused services.
     pub paused: BTreeSet<ServiceName>,
     /// Its draining targets that still have connections.
