@@ -494,8 +494,9 @@ impl fmt::Display for ConfigText {
         let path = match self.reach {
             Reach::Ethernet if self.peers.as_ref().is_some_and(|peers| peers.is_vip_apart) => {
                 "# The servers are in another network than the VIP, and may have no route to it. The proxy's\n\
-                 # connections end when the VIP moves. To keep them, remove this key, set snat.address to a free\n\
-                 # address in the servers' network, and name the NICs of both networks in `interface`.\n\
+                 # connections end when the VIP moves. To keep them, remove this key. Without such a route, or with\n\
+                 # a stateful firewall on it, also set snat.address to a free address in the servers' network,\n\
+                 # and name the NICs of both networks in `interface`.\n\
                  mode = \"proxy\"\n"
             }
             Reach::Ethernet => {
