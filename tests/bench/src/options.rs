@@ -48,12 +48,13 @@ pub struct Options {
     pub pools: Option<Vec<Work>>,
     /// Only for --pools: instead, compare lb and HAProxy in these incidents of Patroni, with pools at
     /// 20 and at 500 requests a second. Default: all incidents.
-    #[arg(long, value_name = "INCIDENT", num_args = 0.., require_equals = true, value_delimiter = ',', requires = "pools", conflicts_with_all = ["default_settings", "quiet_time"])]
+    #[arg(long, value_name = "INCIDENT", num_args = 0.., require_equals = true, value_delimiter = ',', requires = "pools", conflicts_with = "quiet_time")]
     pub scoreboard: Option<Vec<Incident>>,
     /// Only for --pools: the number of rounds. Default: 10, and 1 with --quick or --scoreboard.
     #[arg(long, value_name = "NUMBER", requires = "pools", value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: Option<u32>,
-    /// Only for --pools: use the libraries' defaults instead of the settings in the manual.
+    /// Only for --pools: use the libraries' defaults instead of the settings in the manual. The
+    /// scoreboard then has a pool of each library, and no busy one.
     #[arg(long, requires = "pools")]
     pub default_settings: bool,
     /// Only for --pools: lb cannot ask the servers which sessions are idle.

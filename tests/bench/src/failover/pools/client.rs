@@ -52,6 +52,8 @@ impl Library {
         Self::new("lock", PYTHON),
         Self::new("TLS", PYTHON),
     ];
+    /// The libraries of [`Self::POSTGRESQL`], without the kinds of longer work.
+    pub(super) const PLAIN: &[Self] = Self::POSTGRESQL.split_at(5).0;
     pub(super) const REDIS: &[Self] = &[
         Self::new("ioredis", NODE),
         Self::new("redis-py", PYTHON),

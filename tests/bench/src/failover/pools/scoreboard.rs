@@ -48,7 +48,7 @@ pub(super) fn run(incidents: &[Incident], options: &Options, directory: &Path) -
         selected => selected,
     };
     let rounds = options.rounds.unwrap_or(1);
-    let (mut testbed, mut rows) = (Testbed::start(!options.without_login)?, Vec::new());
+    let (mut testbed, mut rows) = (Testbed::start(options)?, Vec::new());
     for &incident in incidents {
         let value = incident.to_possible_value().expect("no variant is hidden");
         let (name, mut scores) = (value.get_name(), Scores::new());
@@ -82,6 +82,7 @@ pub(super) fn run(incidents: &[Incident], options: &Options, directory: &Path) -
 
 /// The lab is last, so that it is dropped last.
 struct Testbed {
+    has_default_settings: bool,
     clients: Vec<Client>,
     balancers: Balancers,
     cluster: Cluster,
@@ -89,15 +90,16 @@ struct Testbed {
 }
 
 impl Testbed {
-    fn start(has_login: bool) -> Result<Self> {
+    fn start(options: &Options) -> Result<Self> {
         let spec = Spec::for_test(NODES.len()).clients(2);
         let lab = Lab::new(&spec.without_peer_program())?;
         let cluster = Cluster::start(&lab, false)?;
         let primary = wait("Patroni", || api::settled_primary(&lab));
         create_table(&lab, primary.with_context(|| cluster.logs())?)?;
         Ok(Self {
+            has_default_settings: options.default_settings,
             clients: Vec::new(),
-            balancers: Balancers::from_init(&lab, has_login)?,
+            balancers: Balancers::from_init(&lab, !options.without_login)?,
             cluster,
             lab,
         })
@@ -119,13 +121,15 @@ impl Testbed {
         );
         for service in Service::OF_INIT {
             for way in Way::BOTH {
-                let is_busy = way == busy_way && service.writes != hits_readers;
-                for library in Library::QUIET
-                    .into_iter()
-                    .chain(is_busy.then_some(Library::BUSY))
-                {
-                    let client =
-                        Client::start(&self.lab, directory, (library, way), service, false);
+                let is_hit = service.writes != hits_readers;
+                for library in self.libraries(is_hit, way == busy_way) {
+                    let client = Client::start(
+                        &self.lab,
+                        directory,
+                        (library, way),
+                        service,
+                        self.has_default_settings,
+                    );
                     self.clients.push(client?);
                 }
             }
@@ -139,6 +143,21 @@ impl Testbed {
         let primary = self.settle()?;
         wait_for_recovery(&mut self.clients)?;
         self.count(primary, scores)
+    }
+
+    /// Returns the pools of one service at one balancer. `is_hit` says that the incident concerns
+    /// this service.
+    fn libraries(&self, is_hit: bool, is_busy: bool) -> Vec<Library> {
+        if self.has_default_settings {
+            // The defaults differ much, so two libraries would not represent the others.
+            return if is_hit {
+                Library::PLAIN.to_vec()
+            } else {
+                Vec::new()
+            };
+        }
+        let busy = (is_hit && is_busy).then_some(Library::BUSY);
+        Library::QUIET.into_iter().chain(busy).collect()
     }
 
     /// Causes the incident, and repairs the cluster afterwards.
@@ -208,6 +227,9 @@ impl Testbed {
             let Client { name, tally, .. } = &client;
             for (error, count) in &tally.errors {
                 eprintln!("    {name}: {count} x {error}");
+            }
+            if tally.crashes > 0 {
+                eprintln!("    {name}: {} uncaught exceptions", tally.crashes);
             }
             if tally.longest_ms >= 1000 {
                 eprintln!("    {name}: a request took {} ms", tally.longest_ms);
