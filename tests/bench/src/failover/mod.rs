@@ -7,7 +7,7 @@
 //!   reads.
 //! - [`node_watcher`], [`decision`], [`idle`]: record when a node became leader, when a balancer
 //!   changed its decision, and when an idle connection was closed. [`event_log`] stores the events.
-//! - [`breakdown`], [`table`], [`timeline`]: create the results, rows and figures.
+//! - [`breakdown`], [`table`], [`timeline`], [`picture`]: create the results, rows and figures.
 //! - [`patroni`]: the failover of PostgreSQL, with its own cluster and rivals.
 //! - [`pools`]: real connection pools during planned work.
 
@@ -18,6 +18,7 @@ pub mod event_log;
 pub mod idle;
 pub mod node_watcher;
 pub mod patroni;
+pub mod picture;
 pub mod pools;
 pub mod reads;
 pub mod round;
@@ -38,6 +39,7 @@ use clap::ValueEnum as _;
 use self::breakdown::break_down;
 use self::compared_balancer::ComparedBalancer;
 use self::node_watcher::NodeWatcher;
+use self::picture::Picture;
 use self::round::RoundResult;
 use self::scenario::Scenario;
 use self::timeline::Line;
@@ -175,13 +177,18 @@ fn measure_outages(
     let mut breakdowns: BTreeMap<Way, Vec<_>> = BTreeMap::new();
     let mut write_reports: BTreeMap<Way, Report> = BTreeMap::new();
     let mut lines = Vec::new();
+    let mut pictures = Vec::new();
     for round in 0..rounds {
         let results = round::run(testbed, scenario, round);
         if interrupted() {
             return Ok(Vec::new());
         }
         let name = scenario.name();
-        for result in results.with_context(|| format!("{name}, round {round}"))? {
+        let results = results.with_context(|| format!("{name}, round {round}"))?;
+        if scenario == Scenario::Kill {
+            pictures.extend(Picture::of(&results));
+        }
+        for result in results {
             let breakdown =
                 break_down(&result).map_err(|reason| anyhow!("{name}, round {round}: {reason}"))?;
             breakdowns.entry(result.way).or_default().push(breakdown);
@@ -199,6 +206,11 @@ fn measure_outages(
     let path = figures.join(format!("failover-{}-timeline.svg", scenario.slug()));
     timeline::draw(&path, &title, &lines)?;
     println!("{}", path.display());
+    if let Some(picture) = Picture::median(pictures) {
+        let path = figures.join("one-failover.svg");
+        picture.draw(&path)?;
+        println!("{}", path.display());
+    }
     Ok(rows)
 }
 

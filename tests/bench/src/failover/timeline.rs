@@ -31,8 +31,8 @@ const AFTER_MAX_MS: f64 = 12_000.0;
 /// Acknowledgements that are at most this many milliseconds apart are drawn as one line.
 const MERGE_GAP_MS: f64 = 60.0;
 
-const ACKNOWLEDGED: RGBColor = RGBColor(0x4a, 0x7f, 0xb5);
-const FAILED: RGBColor = RGBColor(0xc8, 0x4a, 0x3c);
+pub(super) const ACKNOWLEDGED: RGBColor = RGBColor(0x4a, 0x7f, 0xb5);
+pub(super) const FAILED: RGBColor = RGBColor(0xc8, 0x4a, 0x3c);
 
 /// One round of one balancer, in milliseconds since the fault.
 #[derive(Debug, Clone, PartialEq)]
@@ -130,8 +130,8 @@ impl Scale {
     }
 }
 
-type Area<'a> = DrawingArea<SVGBackend<'a>, plotters::coord::Shift>;
-type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
+pub(super) type Area<'a> = DrawingArea<SVGBackend<'a>, plotters::coord::Shift>;
+pub(super) type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
 fn paint(area: &Area<'_>, title: &str, bands: &[(Way, Vec<&Line>)], scale: Scale) -> DrawResult {
     area.fill(&WHITE)?;
