@@ -428,16 +428,7 @@ impl Check {
             CheckKind::Tcp { .. } | CheckKind::Http { .. } => Purpose::Request,
         };
         if let Some(connection) = self.kept.as_ref().and_then(|kept| kept.take()) {
-            let mut unreachable = pin!(self.wait_until_unreachable(deadline));
-            return tokio::select! {
-                biased;
-                result = self.exchange_in_time(connection, deadline, found) => match result.0 {
-                    // Both can have the same deadline.
-                    Outcome::AnswerTimeout => unreachable.now_or_never().unwrap_or(result),
-                    _ => result,
-                },
-                result = &mut unreachable => result,
-            };
+            return Box::pin(self.exchange_on_kept(connection, deadline, found)).await;
         }
         let stream = match self.connect(self.server.address, purpose, deadline).await {
             Ok(stream) => stream,
@@ -456,6 +447,25 @@ impl Check {
         };
         self.exchange_in_time((stream, Usage::first()), deadline, found)
             .await
+    }
+
+    /// Like [`Self::exchange_in_time`], but also notices that the server takes no new connection.
+    async fn exchange_on_kept(
+        &self,
+        connection: (Stream, Usage),
+        deadline: Instant,
+        found: &mut Findings,
+    ) -> CheckResult {
+        let mut unreachable = pin!(self.wait_until_unreachable(deadline));
+        tokio::select! {
+            biased;
+            result = self.exchange_in_time(connection, deadline, found) => match result.0 {
+                // Both can have the same deadline.
+                Outcome::AnswerTimeout => unreachable.now_or_never().unwrap_or(result),
+                _ => result,
+            },
+            result = &mut unreachable => result,
+        }
     }
 
     /// Runs [`Self::run_exchange`] until the deadline, and explains its errors.

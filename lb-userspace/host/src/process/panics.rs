@@ -46,10 +46,13 @@ fn log_panic(info: &PanicHookInfo<'_>) {
 ///
 /// # Errors
 /// The error of `future`, or a message that reports the panic.
-pub async fn catch_panic<T>(future: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+pub fn catch_panic<T>(
+    future: impl Future<Output = Result<T, String>>,
+) -> impl Future<Output = Result<T, String>> {
+    // An `async fn` would have room for `future` twice, and the future of each check is large.
     let scoped = CATCHES_PANICS.scope((), future);
-    let result = AssertUnwindSafe(scoped).catch_unwind().await;
-    result.unwrap_or_else(|_| Err("bug in lb: see its log".to_owned()))
+    let caught = AssertUnwindSafe(scoped).catch_unwind();
+    caught.map(|result| result.unwrap_or_else(|_| Err("bug in lb: see its log".to_owned())))
 }
 
 #[cfg(test)]
