@@ -101,9 +101,11 @@ impl Imbalances {
             loads.extend(Load::of(id, target, open));
         }
         services.retain(|listen, loads| {
+            if !is_imbalanced(loads) {
+                return false;
+            }
             let service = installed.services.get(listen);
             service.is_some_and(|service| spreads_by_weight(service.settings.algorithm))
-                && is_imbalanced(loads)
         });
         let since = |listen| (listen, self.0.get(&listen).copied().unwrap_or(now));
         self.0 = services.into_keys().map(since).collect();

@@ -48,7 +48,11 @@ impl LoadMeter {
         let last = self.measured.replace(now);
         let span = last.map(|last| now.saturating_duration_since(last));
         let mut services: BTreeMap<SocketAddr, (u64, u64)> = BTreeMap::new();
-        let targets = targets.map(|(target, load)| {
+        // Some targets never get a connection, such as the replicas in a service for writes.
+        let used = targets.filter(|(target, load)| {
+            load.open > 0 || load.connections > 0 || self.targets.contains_key(target)
+        });
+        let targets = used.map(|(target, load)| {
             let previous = self.targets.get(&target).copied();
             // The counters of a new target start at 0. The first measurement has no rate, because
             // the counters may include connections of a previous agent.
