@@ -1,7 +1,10 @@
 //! The one exception: a claim that has lost stays refused, until the servers' answers end its defeat.
 
-use super::STEADY_TIME;
+use lb_config::Evidence;
+
 use super::case::Facts;
+use super::{SETTLE_TIME, STEADY_TIME};
+use crate::event::Role;
 use crate::record::{Claim, Defeat};
 
 fn cluster_name(cluster: Option<&String>) -> Option<&str> {
@@ -24,8 +27,27 @@ impl Facts<'_> {
             && 2 * support >= self.voters.len() + usize::from(defeat.is_replaced);
         let has_ended = has_support
             || self.gives_way(&defeat.winner, index) && !self.is_rebuilt_apart(defeat)
-            || self.has_rejoined(index);
+            || self.has_rejoined(index)
+            || self.holds_undisputed_lock(index, &defeat.winner);
         (defeat.claim.covers(&claim) && !has_ended).then_some(defeat)
+    }
+
+    /// Returns true if this server has long claimed the lock, while `winner` and all other members run
+    /// as replicas of its cluster. One of them would have taken a free lock, so the claim is not stale.
+    /// After a restore, they have a higher term than their leader, and so cannot follow it.
+    fn holds_undisputed_lock(&self, index: usize, winner: &Claim) -> bool {
+        let has_settled_as = |server, role| {
+            let answer = self.steady(server, SETTLE_TIME);
+            answer.is_some_and(|answer| answer.report.role == role)
+        };
+        let is_replica = |other| {
+            has_settled_as(other, Role::Replica) && self.cluster(other) == self.cluster(index)
+        };
+        let mut others = self.members().filter(|&other| other != index);
+        self.evidence == Some(Evidence::Lock)
+            && has_settled_as(index, Role::Leader)
+            && self.index_at(winner.address).is_some_and(is_replica)
+            && others.all(is_replica)
     }
 
     /// Returns true if the winner over a stranger is visibly rebuilt for another cluster than the

@@ -107,6 +107,37 @@ fn a_defeat_ends_when_the_last_leader_has_steadily_lost_its_data_or_follows() {
     }
 }
 
+/// n1 is restored, and reaches the term in which it was replaced. No check has seen it as a replica.
+#[test]
+fn a_defeat_ends_if_the_server_holds_the_lock_and_all_others_are_replicas() {
+    use lb_config::Evidence::{Claim, Election, Lock};
+
+    let replica = Replica(Some(6));
+    for (evidence, others, writer) in [
+        (Lock, [replica, replica], Some(1)),
+        // The server that does not answer may be the real leader.
+        (Lock, [Refused, replica], None),
+        (Lock, [replica, Refused], None),
+        (Claim, [replica, replica], None),
+        (Election, [replica, replica], None),
+    ] {
+        let mut test_agent = TestAgent::with_leader(clusters::config_with(evidence));
+        test_agent.check(2, Leader(Some(6)));
+        for number in 1..=3 {
+            test_agent.fail(number, Refused);
+        }
+        for second in 0..12 {
+            // In a switchover, all others are replicas for a moment.
+            assert!(second > 7 || test_agent.writer().is_none());
+            test_agent.now += Duration::from_secs(1);
+            test_agent.check(1, Leader(Some(5)));
+            test_agent.check(2, others[0]);
+            test_agent.check(3, others[1]);
+        }
+        assert_eq!(test_agent.writer(), writer, "{evidence:?}, {others:?}");
+    }
+}
+
 #[test]
 fn lb_accept_ends_the_exception() {
     let mut test_agent = after_two_failovers();
