@@ -48,21 +48,21 @@ impl LoadMeter {
         let last = self.measured.replace(now);
         let span = last.map(|last| now.saturating_duration_since(last));
         let mut services: BTreeMap<SocketAddr, (u64, u64)> = BTreeMap::new();
-        // Some targets never get a connection, such as the replicas in a service for writes.
-        let used = targets.filter(|(target, load)| {
-            load.open > 0 || load.connections > 0 || self.targets.contains_key(target)
-        });
-        let targets = used.map(|(target, load)| {
+        let targets = targets.filter_map(|(target, load)| {
+            let service = services.entry(target.listen).or_default();
             let previous = self.targets.get(&target).copied();
+            // Some targets never get a connection, such as the replicas in a service for writes.
+            if previous.is_none() && load.open == 0 && load.connections == 0 {
+                return None;
+            }
             // The counters of a new target start at 0. The first measurement has no rate, because
             // the counters may include connections of a previous agent.
             let (stats, connections) = previous.unwrap_or_default();
             let rate = span.map(|span| lb_api::rate(connections, load.connections, span));
             let rate = rate.map_or(0, |rate| rate.round() as u64);
-            let service = services.entry(target.listen).or_default();
             service.0 += load.open;
             service.1 += rate;
-            (target, (update(stats, load.open, rate), load.connections))
+            Some((target, (update(stats, load.open, rate), load.connections)))
         });
         self.targets = targets.collect();
         let services = services.into_iter().map(|(listen, (open, rate))| {
@@ -145,6 +145,18 @@ mod tests {
             third,
             (stats(9, 0, 30), stats(8, 10, 10), stats(10, 10, 30))
         );
+    }
+
+    #[test]
+    fn a_service_keeps_its_maxima_when_its_server_is_replaced() {
+        let (old, new) = (target(1, "10.0.0.1:80"), target(2, "10.0.0.2:80"));
+        let mut meter = LoadMeter::default();
+        let start = Instant::now();
+        let load = |open, connections| TargetLoad { open, connections };
+        meter.update(start, [(old, load(50, 50))].into_iter());
+        let later = start + Duration::from_secs(1);
+        meter.update(later, [(new, load(0, 0))].into_iter());
+        assert_eq!(meter.service(old.listen), stats(50, 0, 0));
     }
 
     #[test]
