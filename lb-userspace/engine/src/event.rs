@@ -506,6 +506,8 @@ pub struct RoleReport {
     pub fails_check_path: bool,
     /// True if it has no connection to the server from which it replicates.
     pub is_disconnected: bool,
+    /// True if its cluster is in maintenance mode, in which no replica takes a free lock.
+    pub is_in_maintenance: bool,
     /// If the reported term is not a number, the beginning of the reported text.
     pub unreadable_term: Option<String>,
     /// The leader that it follows, usually a node ID.

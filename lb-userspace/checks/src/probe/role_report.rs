@@ -48,6 +48,9 @@ pub fn parse(
         fails_check_path: false,
         is_disconnected: (check.disconnected.as_ref())
             .is_some_and(|condition| condition.matches(answer)),
+        // Patroni has this field after `patronictl pause`.
+        is_in_maintenance: check.evidence == Evidence::Lock
+            && answer.field("pause") == Some(&Value::Bool(true)),
         unreadable_term: term_text
             .filter(|_| term.is_none())
             .map(|text| peer.excerpt(&text)),

@@ -33,12 +33,13 @@ impl Facts<'_> {
     }
 
     /// Returns true if this server has long claimed the lock, while `winner` and all other members run
-    /// as replicas of its cluster. One of them would have taken a free lock, so the claim is not stale.
-    /// After a restore, they have a higher term than their leader, and so cannot follow it.
+    /// as replicas of its cluster. Except in maintenance mode, one of them would have taken a free lock,
+    /// so the claim is not stale. After a restore, they have a higher term than their leader, and so
+    /// cannot follow it.
     fn holds_undisputed_lock(&self, index: usize, winner: &Claim) -> bool {
         let has_settled_as = |server, role| {
             let answer = self.steady(server, SETTLE_TIME);
-            answer.is_some_and(|answer| answer.report.role == role)
+            answer.is_some_and(|it| it.report.role == role && !it.report.is_in_maintenance)
         };
         let is_replica = |other| {
             has_settled_as(other, Role::Replica) && self.cluster(other) == self.cluster(index)

@@ -121,6 +121,17 @@ fn a_desynced_galera_node_stays_up_with_any_method_of_state_transfer() {
 }
 
 #[test]
+fn a_paused_patroni_is_in_maintenance() {
+    for (answer, is_in_maintenance) in [
+        (json!({ "role": "primary", "pause": true }), true),
+        (json!({ "role": "primary" }), false),
+    ] {
+        let report = report_of("system = 'patroni'", answer);
+        assert_eq!(report.role.unwrap().is_in_maintenance, is_in_maintenance);
+    }
+}
+
+#[test]
 fn only_a_patroni_that_can_report_its_replication_is_disconnected() {
     for (role, version, state, is_disconnected) in [
         ("replica", "3.0.4", None, true),

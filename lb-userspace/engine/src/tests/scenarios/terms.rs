@@ -138,6 +138,27 @@ fn a_defeat_ends_if_the_server_holds_the_lock_and_all_others_are_replicas() {
     }
 }
 
+/// n1 is started by hand with its old data, and takes the lock while n2 is made a standby.
+#[test]
+fn a_lock_ends_no_defeat_in_maintenance_mode() {
+    for (is_in_maintenance, writer) in [(true, None), (false, Some(1))] {
+        let config = clusters::config_with(lb_config::Evidence::Lock);
+        let mut test_agent = TestAgent::with_leader(config);
+        test_agent.fail(1, Refused);
+        test_agent.check(2, Leader(Some(6)));
+        let replica = Replica(Some(6));
+        let end = test_agent.now + Duration::from_secs(30);
+        while test_agent.now < end {
+            for (number, response) in [(2, replica), (3, replica), (1, Leader(Some(5)))] {
+                test_agent.answer(number, response, |report| {
+                    report.role.as_mut().unwrap().is_in_maintenance = is_in_maintenance;
+                });
+            }
+        }
+        assert_eq!(test_agent.writer(), writer);
+    }
+}
+
 #[test]
 fn lb_accept_ends_the_exception() {
     let mut test_agent = after_two_failovers();
