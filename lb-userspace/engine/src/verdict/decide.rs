@@ -190,10 +190,12 @@ impl Decision<'_> {
             return self.note_new_replica(index, facts.last_leader?);
         };
         if has_led {
+            // Sentinels undo a promotion if their own primary returns.
+            let is_promoted = facts.was_just_promoted(leader) && facts.voted != Some(index);
             // Only a term or a promotion can show that a lone rival has the newer data.
             let is_proven = !facts.is_lone_rival(leader)
                 || facts.term(leader) > facts.term(index)
-                || facts.was_just_promoted(leader);
+                || is_promoted;
             return replaced_by(facts.claim(leader)).filter(|_| is_proven);
         }
         if self.leader_since(index).is_some() {

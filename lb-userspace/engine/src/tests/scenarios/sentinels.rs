@@ -1,7 +1,7 @@
 //! Redis: servers without terms, and Sentinels that name the leader.
 
 use super::*;
-use crate::{SentinelLeader, WatchReport};
+use crate::{CheckReport, SentinelLeader, WatchReport};
 
 fn watched(number: u8, report: WatchReport) -> Event {
     Event::Watched {
@@ -117,6 +117,32 @@ fn a_replica_that_is_promoted_by_hand_beside_the_primary_leads_after_it() {
         test_agent.check_later(3, Replica(None));
     }
     assert_eq!(test_agent.writer(), Some(2));
+}
+
+/// n2 is detached by mistake, and n1 restarts. The Sentinels wait 30 s before they fail over.
+#[test]
+fn the_primary_of_the_sentinels_gets_the_writes_back_from_a_replica_that_was_promoted_by_hand() {
+    let mut test_agent = agent_with_named_leader();
+    let follows_n1 = |report: &mut CheckReport| {
+        report.role.as_mut().unwrap().leader = Some("n1".into());
+    };
+    test_agent.answer(3, Replica(None), follows_n1);
+    for number in [2, 1, 2, 1] {
+        test_agent.check_later(number, Leader(None));
+    }
+    let end = test_agent.now + Duration::from_secs(10);
+    while test_agent.now < end {
+        test_agent.check_later(1, Refused);
+        test_agent.answer(3, Replica(None), follows_n1);
+        test_agent.handle(sentinel_event(3, 1, 5));
+        test_agent.check_later(2, Leader(None));
+    }
+    assert_eq!(test_agent.writer(), Some(2));
+    for _ in 0..3 {
+        test_agent.handle(sentinel_event(1, 1, 5));
+        test_agent.check_later(1, Leader(None));
+    }
+    assert_eq!(test_agent.writer(), Some(1));
 }
 
 #[test]
