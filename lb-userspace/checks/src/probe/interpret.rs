@@ -9,10 +9,10 @@ use lb_config::{CheckKind, Pool, Server};
 use lb_engine::{CheckReport, Outcome, WatchReport};
 use serde_json::Value as Json;
 
-use super::check::{Check, CheckSettings};
+use super::check::{Check, CheckResult, CheckSettings, Findings};
 use super::http::{Request, RequestError, Response};
 use super::http_check::{self, Client};
-use super::inspect::source_ports;
+use super::inspect::{Page, source_ports};
 use super::member_hosts::MemberHosts;
 use super::peer::{Peer, PoolCredentials};
 use super::sentinel::{ParsedLine, SentinelWatch};
@@ -29,13 +29,31 @@ pub trait Answers {
 impl<A: Answers> Client for &A {
     async fn send(&mut self, request: Request<'_>) -> Result<Response, RequestError> {
         let (status, body) = self.page(request.path);
-        Ok(Response {
-            status: StatusCode::from_u16(status).map_err(|_| RequestError::NotHttp)?,
-            headers: HeaderMap::new(),
-            body: body.to_string().into_bytes(),
-            truncated: false,
-        })
+        response(status, body.to_string().into_bytes())
     }
+}
+
+/// The responses that a server has given, each with its path. It has no other pages.
+struct Recording<'a>(&'a [(String, Page)]);
+
+impl Client for Recording<'_> {
+    async fn send(&mut self, request: Request<'_>) -> Result<Response, RequestError> {
+        let recorded = self.0.iter().find(|(path, _)| path == request.path);
+        let (status, body) = match recorded {
+            Some((_, page)) => (page.status, page.body.clone()),
+            None => (StatusCode::NOT_FOUND.as_u16(), Vec::new()),
+        };
+        response(status, body)
+    }
+}
+
+fn response(status: u16, body: Vec<u8>) -> Result<Response, RequestError> {
+    Ok(Response {
+        status: StatusCode::from_u16(status).map_err(|_| RequestError::NotHttp)?,
+        headers: HeaderMap::new(),
+        body,
+        truncated: false,
+    })
 }
 
 /// Interprets the answers of one server.
@@ -57,28 +75,28 @@ impl Interpreter {
     /// Returns the result of a check.
     pub fn check(&self, mut answers: &impl Answers, began: Instant) -> CheckReport {
         let mut found = self.check.no_findings();
-        let (outcome, detail) = match &self.pool.check.kind {
+        let result = match &self.pool.check.kind {
             CheckKind::Query { expect, .. } => {
                 self.check
                     .check_results(answers.results(), expect.as_ref(), &mut found)
             }
-            kind => {
-                let settings = (kind, self.pool.role.as_ref());
-                let check = http_check::run(&self.peer, settings, &mut answers, &mut found);
-                let result = check.now_or_never().expect("no request waits");
-                result.unwrap_or_else(|error| (Outcome::InvalidAnswer, error.to_string()))
-            }
+            _ => self.check_http(&mut answers, &mut found),
         };
-        CheckReport {
-            outcome,
-            detail,
-            role: found.role,
-            identity: found.identity,
-            http_status: found.http_status,
-            began,
-            took: Duration::ZERO,
-            service: None,
-        }
+        report_of(result, found, began)
+    }
+
+    /// Returns the result of an HTTP check of a server that has these pages.
+    pub fn check_pages(&self, pages: &[(String, Page)]) -> CheckReport {
+        let mut found = self.check.no_findings();
+        let result = self.check_http(&mut Recording(pages), &mut found);
+        report_of(result, found, Instant::now())
+    }
+
+    fn check_http(&self, client: &mut impl Client, found: &mut Findings) -> CheckResult {
+        let settings = (&self.pool.check.kind, self.pool.role.as_ref());
+        let check = http_check::run(&self.peer, settings, client, found);
+        let result = check.now_or_never().expect("no request waits");
+        result.unwrap_or_else(|error| (Outcome::InvalidAnswer, error.to_string()))
     }
 
     /// Returns the report for a line of a watch, or for a message of a Sentinel without host names.
@@ -91,5 +109,18 @@ impl Interpreter {
             Ok(ParsedLine::OurPrimary(leader)) => Some(WatchReport::SentinelLeader(leader)),
             Ok(_) | Err(_) => None,
         }
+    }
+}
+
+fn report_of((outcome, detail): CheckResult, found: Findings, began: Instant) -> CheckReport {
+    CheckReport {
+        outcome,
+        detail,
+        role: found.role,
+        identity: found.identity,
+        http_status: found.http_status,
+        began,
+        took: Duration::ZERO,
+        service: None,
     }
 }

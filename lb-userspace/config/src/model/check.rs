@@ -212,6 +212,44 @@ pub enum CheckKind {
 }
 
 words! {
+    /// The values of `type`.
+    pub enum CheckType {
+        /// The port accepts a connection.
+        Tcp = "tcp",
+        /// The port answers an HTTP request.
+        Http = "http",
+        /// The port answers an HTTPS request.
+        Https = "https",
+        /// PostgreSQL answers a query.
+        Postgresql = "postgresql",
+        /// MySQL or MariaDB answers a query.
+        Mysql = "mysql",
+        /// Redis or Valkey answers a command.
+        Redis = "redis",
+        /// MongoDB answers a command.
+        Mongodb = "mongodb",
+    }
+}
+
+impl CheckType {
+    /// Returns true if the check sends HTTP requests, with or without TLS.
+    pub const fn is_http(self) -> bool {
+        matches!(self, Self::Http | Self::Https)
+    }
+
+    /// Returns the protocol of a check that sends queries.
+    pub const fn protocol(self) -> Option<Protocol> {
+        match self {
+            Self::Tcp | Self::Http | Self::Https => None,
+            Self::Postgresql => Some(Protocol::Postgresql),
+            Self::Mysql => Some(Protocol::Mysql),
+            Self::Redis => Some(Protocol::Redis),
+            Self::Mongodb => Some(Protocol::Mongodb),
+        }
+    }
+}
+
+words! {
     /// The protocol of a database.
     pub enum Protocol {
         /// PostgreSQL.

@@ -24,8 +24,8 @@ pub(crate) mod system;
 pub(crate) mod web;
 
 pub use check::{
-    AgentCheck, Breaker, Check, CheckKind, InitState, Method, Observe, Protocol, ServerCheck,
-    StatusRange,
+    AgentCheck, Breaker, Check, CheckKind, CheckType, InitState, Method, Observe, Protocol,
+    ServerCheck, StatusRange,
 };
 pub use condition::{Condition, Expected, Extractor, JsonTest, ParsedResponse, Pattern, Regex};
 pub use config::{Config, Firewall, Hook, Limits, LocalClients, OnStop, Snat, Timeouts, Vips};

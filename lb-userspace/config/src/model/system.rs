@@ -8,6 +8,8 @@ use std::sync::LazyLock;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
+use super::CheckType;
+
 /// The name and the text of each file in `systems`.
 const FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/systems.rs"));
 
@@ -182,6 +184,13 @@ impl System {
         let (first, rest) = keys.split_first()?;
         let mut rest = rest.iter();
         rest.try_fold(self.pool.get(*first)?, |table, key| table.get(key))
+    }
+
+    /// Returns the default of `check.type`.
+    pub fn check_type(&self) -> CheckType {
+        let word = self.pool_default(&["check", "type"]).cloned();
+        let check_type = word.and_then(|word| word.try_into().ok());
+        check_type.unwrap_or(CheckType::Tcp)
     }
 
     /// Returns the default port for clients.

@@ -10,11 +10,11 @@ use super::condition::{read_condition, read_json_test, read_pattern};
 use super::credentials::{read_headers, read_tls};
 use super::pool::RoleTable;
 use crate::model::{
-    AgentCheck, Breaker, Check, CheckKind, Condition, Method, Observe, Protocol, StatusRange, Tls,
+    AgentCheck, Breaker, Check, CheckKind, CheckType, Condition, Method, Observe, Protocol,
+    StatusRange, Tls,
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
-use crate::words;
 
 /// Allowed intervals. More frequent checks would only add load to the server.
 pub(super) const INTERVAL_RANGE: RangeInclusive<Duration> =
@@ -24,38 +24,6 @@ pub(super) const COUNT_RANGE: RangeInclusive<u32> = 1..=1000;
 /// Allowed values for `error_window` and `open_time`.
 const BREAKER_TIME_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_hours(24);
-
-words! {
-    /// The values of `type`.
-    pub enum CheckType {
-        /// The port accepts a connection.
-        Tcp = "tcp",
-        /// The port answers an HTTP request.
-        Http = "http",
-        /// The port answers an HTTPS request.
-        Https = "https",
-        /// PostgreSQL answers a query.
-        Postgresql = "postgresql",
-        /// MySQL or MariaDB answers a query.
-        Mysql = "mysql",
-        /// Redis or Valkey answers a command.
-        Redis = "redis",
-        /// MongoDB answers a command.
-        Mongodb = "mongodb",
-    }
-}
-
-impl CheckType {
-    const fn protocol(self) -> Option<Protocol> {
-        match self {
-            Self::Tcp | Self::Http | Self::Https => None,
-            Self::Postgresql => Some(Protocol::Postgresql),
-            Self::Mysql => Some(Protocol::Mysql),
-            Self::Redis => Some(Protocol::Redis),
-            Self::Mongodb => Some(Protocol::Mongodb),
-        }
-    }
-}
 
 /// Keys that only HTTP checks have.
 const HTTP_KEYS: [&str; 6] = [

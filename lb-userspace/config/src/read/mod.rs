@@ -17,4 +17,5 @@ mod role;
 mod server;
 mod service;
 mod sessions;
+mod single_pool;
 mod web;
