@@ -47,7 +47,11 @@ pub(super) async fn find_missing(config: &Config) -> Vec<String> {
         .await?;
         let user = pool.session_question().ok()?.login?.user;
         let system = Sessions::system_of(pool.sessions.as_ref()?.protocol)?;
-        let grant = fill_in(system.init.grant.as_ref()?, user.as_deref(), address);
+        let grant = fill_in(
+            system.init.grant.as_ref()?,
+            user.as_deref(),
+            source_address(address),
+        );
         Some(((&pool.name, explain(&problem, &grant)), address))
     });
     let answers = answers
@@ -95,15 +99,14 @@ pub(super) fn explain(problem: &SessionProblem, grant: &str) -> String {
     format!("drains cannot fully tell idle sessions from busy ones: {text}. {fix}")
 }
 
-/// Replaces the placeholders in a text of a system's file.
-pub(super) fn fill_in(text: &str, user: Option<&str>, server: SocketAddr) -> String {
+/// Replaces the placeholders in a text of a system's file. `source` is the address that the servers see.
+pub(super) fn fill_in(text: &str, user: Option<&str>, source: Option<IpAddr>) -> String {
     // The commands quote the name, and cannot contain further quotes.
     let is_plain = |letter: char| letter.is_alphanumeric() || "_-.@".contains(letter);
     let user = match user.unwrap_or(Login::USER) {
         user if user.chars().all(is_plain) => user,
         _ => "USER",
     };
-    let source = source_address(server);
     let prefix = source.map(|source| ipnet::IpNet::from(source).to_string());
     let source = source.map(|source| source.to_string());
     text.replace("{source_prefix}", prefix.as_deref().unwrap_or("ADDRESS/32"))
@@ -112,7 +115,7 @@ pub(super) fn fill_in(text: &str, user: Option<&str>, server: SocketAddr) -> Str
 }
 
 /// Returns the address from which this host reaches `server`. Connecting a UDP socket sends nothing.
-fn source_address(server: SocketAddr) -> Option<IpAddr> {
+pub(super) fn source_address(server: SocketAddr) -> Option<IpAddr> {
     let any = if server.is_ipv4() {
         "0.0.0.0:0"
     } else {

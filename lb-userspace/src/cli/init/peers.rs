@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use super::reach::Reach;
+use super::ask::Reach;
 
 /// The file with the key that the balancers share.
 pub(super) const KEY_FILE: &str = "/etc/lb/peers.key";

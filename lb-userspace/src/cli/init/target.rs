@@ -50,9 +50,6 @@ pub(in crate::cli) struct AccessOptions {
     /// From the URL.
     #[arg(skip)]
     pub database: Option<String>,
-    /// The keys of `role` for the path in the URL.
-    #[arg(skip)]
-    pub role: Option<Table>,
 }
 
 fn absolute_path() -> impl TypedValueParser<Value = PathBuf> {
@@ -142,7 +139,6 @@ impl Target {
             Some(start) => (&rest[..start], parse_path(&rest[start..])?),
             None => (rest, None),
         };
-        access.role = path.as_deref().map(|path| toml! { leader = path });
         if rest.contains(['?', '#']) {
             return Err(
                 "the URL cannot have parameters; `lb init` writes a file for further settings"
@@ -176,6 +172,14 @@ impl Target {
             path,
             access,
         })
+    }
+
+    /// Returns the keys of `role` with which only the status at the URL's path counts.
+    pub fn role_keys(&self) -> Table {
+        match self.path.as_deref() {
+            Some(path) => toml! { leader = path },
+            None => Table::new(),
+        }
     }
 }
 

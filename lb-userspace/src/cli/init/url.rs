@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use lb_config::Member;
-use lb_config::secrets::hide_query;
 use lb_engine::balancer::StateFile;
 use lb_engine::layers::MemberCache;
 use lb_host::network::resolver::SystemResolver;
@@ -14,11 +13,11 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-use super::detect::{self, Cluster};
-use super::file::ConfigText;
-use super::members::find_claimants;
+use super::ask::{self, Network, Pages, Survey};
+use super::conclude::{self, UrlPool};
+use super::plan::{Plan, PoolPlan};
 use super::target::{AccessOptions, Target};
-use super::{Failure, fill_in, invalid, setup_steps, without_obstacle};
+use super::{Failure, invalid};
 
 /// Time between two attempts to examine a cluster that does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -41,29 +40,30 @@ pub(in crate::cli) fn configuration_for(
     };
     let examined = runtime.block_on(examine(&target, resolver));
     let is_examined = examined.is_ok();
-    let text = match examined {
-        Ok(cluster) => describe(cluster, &stored)?,
+    let (pool, network) = match examined {
+        Ok((survey, pages)) => {
+            let pool = conclude::pool_of_url(&target, &survey, pages.as_ref(), &stored)?;
+            (log_findings(pool), survey.network)
+        }
         Err(problems) => {
             for problem in problems {
                 warn!("{}", problem.trim_start_matches("lb: ").trim());
             }
-            let mut text =
-                runtime.block_on(ConfigText::unexamined(system, &target, &stored, resolver));
-            text.keep_searching();
-            text.keep_members(&stored);
-            text
+            let network = Network::of_silent_cluster(system, &target, &stored, resolver);
+            let pool = conclude::pool_of_silent_url(system, &target, &stored);
+            (pool, runtime.block_on(network))
         }
     };
-    let text = with_possible_hook(text);
-    if let Some(note) = text.describe_moved_ports() {
+    let plan = with_possible_hook(conclude::single_balancer(pool, network));
+    if let Some(note) = conclude::describe_moved_ports(&plan) {
         info!("{note}");
     }
-    let (sender, receiver) = watch::channel(text.to_string());
+    let (sender, receiver) = watch::channel(plan.to_string());
     let resolver = resolver.clone();
     let mut updater = Updater {
         target,
         resolver,
-        text,
+        plan,
         sender,
     };
     runtime.spawn(async move {
@@ -89,20 +89,20 @@ pub(in crate::cli) fn stored_members(directories: [&Path; 2]) -> Vec<Member> {
 struct Updater {
     target: Target,
     resolver: SystemResolver,
-    text: ConfigText,
+    plan: Plan,
     sender: watch::Sender<String>,
 }
 
 impl Updater {
     async fn wait_for_servers(&mut self, stored: &[Member]) {
-        let cluster = loop {
+        let (survey, pages) = loop {
             tokio::time::sleep(RETRY_INTERVAL).await;
-            if let Ok(cluster) = examine(&self.target, &self.resolver).await {
-                break cluster;
+            if let Ok(answers) = examine(&self.target, &self.resolver).await {
+                break answers;
             }
         };
-        match describe(cluster, stored) {
-            Ok(examined) => self.text.set_pool(examined),
+        match conclude::pool_of_url(&self.target, &survey, pages.as_ref(), stored) {
+            Ok(pool) => self.plan.pool = log_findings(pool),
             Err(failure) => error!("{failure}"),
         }
         self.publish();
@@ -111,119 +111,64 @@ impl Updater {
     /// Asks the hosts in turn for an optional member list, which may need a leader or a newer version
     /// of the service.
     async fn wait_for_list(&mut self) {
+        if self.plan.pool.system.init.optional_lists.is_empty() {
+            return;
+        }
         let mut interval = RETRY_INTERVAL;
-        while self.text.lacks_optional_list() {
+        while self.plan.pool.discover.is_none() {
             tokio::time::sleep(interval).await;
             interval = LIST_INTERVAL_MAX.min(2 * interval);
             self.target.hosts.rotate_left(1);
-            if let Ok(cluster) = detect::examine(&self.target, &self.resolver).await {
-                self.text.set_list(&cluster);
+            if let Ok(survey) = ask::survey(&self.target, &self.resolver).await {
+                self.plan.pool.discover = conclude::discover_of(&survey);
             }
         }
         self.publish();
     }
 
     fn publish(&self) {
-        let text = self.text.to_string();
+        let text = self.plan.to_string();
         if *self.sender.borrow() != text {
             self.sender.send_replace(text);
         }
     }
 }
 
-/// Examines the cluster, and checks that only the leader passes the URL's path.
-async fn examine<'a>(
-    target: &'a Target,
+/// Examines the cluster, and requests the URL's path from each node.
+async fn examine(
+    target: &Target,
     resolver: &SystemResolver,
-) -> Result<Cluster<'a>, Vec<String>> {
-    let mut cluster = detect::examine(target, resolver).await?;
-    let Some(path) = &target.path else {
-        return Ok(cluster);
+) -> Result<(Survey, Option<Pages>), Vec<String>> {
+    let survey = ask::survey(target, resolver).await?;
+    let pages = match &target.path {
+        Some(path) => Some(ask::pages(&survey, path, &[]).await),
+        None => None,
     };
-    let count = find_claimants(&cluster.approach, &cluster.resolved)
-        .await
-        .len();
-    let problem = format!(
-        "{count} nodes answer {} with status 200, which only the leader may do; if the page's content \
-         shows the role, run `lb init URL > lb.toml` with this URL, and then `lb run lb.toml`",
-        hide_query(path)
-    );
-    match count {
-        0 | 1 => {}
-        // A leader that is cut off must not prevent the start.
-        2 => cluster.doubt = Some(problem),
-        _ => {
-            cluster.findings.clear();
-            cluster.obstacle.get_or_insert(problem);
-        }
-    }
-    Ok(cluster)
+    Ok((survey, pages))
 }
 
-/// Returns the configuration for an examined cluster, and logs the findings.
-fn describe(cluster: Cluster<'_>, stored: &[Member]) -> Result<ConfigText, Failure> {
-    let mut cluster = without_obstacle(cluster)?;
-    let system = cluster.system;
-    if cluster.needs_login && !cluster.access.has_secret() {
-        let option = match system.init.uses_token {
-            true => "--token-file",
-            false => "--password-file",
-        };
-        let problem = format!("lb: the checks must log in; add {option} FILE");
-        let lines = cluster
-            .findings
-            .iter()
-            .cloned()
-            .chain(setup_steps(&cluster));
-        return Err(Failure::Problems(
-            lines.chain([format!("\n{problem}")]).collect(),
-        ));
-    }
-    for finding in &cluster.findings {
+fn log_findings(conclusion: UrlPool) -> PoolPlan {
+    for finding in &conclusion.findings {
         info!("{}", finding.trim());
     }
-    if let Some(doubt) = &cluster.doubt {
-        warn!("{doubt}");
+    for warning in &conclusion.warnings {
+        warn!("{warning}");
     }
-    if cluster.servers.len() == 1 {
-        warn!("only one server is known, so there is no failover until lb finds another one");
-    }
-    if let Some(note) = &system.init.note {
-        info!("{}", fill_in(note, &cluster));
-    }
-    if let Some(advice) = super::session_advice(&cluster) {
-        info!("{}", Vec::from_iter(advice.split_whitespace()).join(" "));
-    }
-    if cluster.needs_ca {
-        warn!(
-            "the checks fail until the servers' certificates can be verified; add --ca-file FILE"
-        );
-    }
-    // The agent finds and stores the other servers. In this text, they would differ from start to
-    // start, as if an operator had replaced them, and the agent would forget the cluster.
-    if !cluster.given.is_empty() {
-        cluster.servers = [&cluster.given[..], &cluster.strangers].concat();
-    }
-    let mut text = ConfigText::of(&cluster);
-    if !cluster.has_list {
-        text.keep_searching();
-    }
-    if cluster.may_have_list {
-        text.keep_members(stored);
-    }
-    Ok(text)
+    conclusion.pool
 }
 
-/// Returns the text, with `hook = "none"` if this process cannot load the kernel program. Logs why
+/// Returns the plan, with `hook = "none"` if this process cannot load the kernel program. Logs why
 /// the proxy is used.
-fn with_possible_hook(mut text: ConfigText) -> ConfigText {
-    let reason = match text.has_hook().then(check_privileges) {
-        Some(Ok(())) => return text,
+fn with_possible_hook(plan: Plan) -> Plan {
+    let reason = match plan.has_hook.then(check_privileges) {
+        Some(Ok(())) => return plan,
         Some(Err(OpenError::ProxyOnly)) => "this lb was built without the kernel program",
         Some(Err(_)) => "this process has no privileges for eBPF",
         None => "the kernel program cannot reach these servers",
     };
     info!("using hook = \"none\", because {reason}: lb forwards the connections as a proxy");
-    text.remove_hook();
-    text
+    Plan {
+        has_hook: false,
+        ..plan
+    }
 }

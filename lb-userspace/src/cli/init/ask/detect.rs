@@ -1,266 +1,57 @@
 //! Finds out which system runs on a host, by running the health check of each system.
-//!
-//! Only the given hosts and the members that they name are contacted. A password is only sent to a
-//! server whose system is known.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::net::SocketAddr;
 
 use futures_util::future::join_all;
-use lb_checks::probe::inspect::{Inspector, probe_port};
-use lb_config::toml_text::format_sections;
-use lb_config::{Config, Endpoint, Origin, Pool, System};
+use lb_checks::probe::inspect::probe_port;
+use lb_config::{CheckType, System};
 use lb_engine::{CheckReport, Outcome};
 use lb_host::network::resolver::SystemResolver;
-use toml::{Table, Value, toml};
 
-use super::file::{
-    ServerLine, asks_another_program, certificate_keys, check_keys, check_type, login_keys,
-};
-use super::reach::Reach;
-use super::target::{AccessOptions, GivenHost, Target};
-use super::{members, ports, variants};
-use crate::cli::grants;
-
-/// Time for each connection and each check.
-const TIMEOUT: Duration = Duration::from_secs(3);
-
-/// What is known about a cluster.
-#[derive(Debug)]
-pub(super) struct Cluster<'a> {
-    pub system: &'static System,
-    pub access: &'a AccessOptions,
-    /// Whether the check port uses TLS. `None` if the protocol negotiates that.
-    pub tls: Option<bool>,
-    /// The address of the server that has answered.
-    pub examined: SocketAddr,
-    pub approach: Approach,
-    pub servers: Vec<ServerLine>,
-    /// Those of `servers` that have an address.
-    pub resolved: Vec<Resolved>,
-    /// Those of `servers` that the command line names.
-    pub given: Vec<ServerLine>,
-    /// The hosts on the command line that belong to another cluster.
-    pub strangers: Vec<ServerLine>,
-    /// Why a file with these servers might send writes to a wrong one.
-    pub doubt: Option<String>,
-    /// The IP addresses of the servers, in any order. `None` if a name cannot be resolved.
-    pub addresses: Vec<Option<IpAddr>>,
-    pub reach: Reach,
-    /// A port for the write service that leaves the servers' ports alone.
-    pub write_port: u16,
-    /// True if the servers are from the list in the system's `discover`.
-    pub has_list: bool,
-    /// True if the server cannot say now whether it has an optional list.
-    pub may_have_list: bool,
-    /// The name that the servers report for their cluster.
-    pub name: Option<String>,
-    /// The value of `discover`, if it is not the system's.
-    pub discover: Option<Value>,
-    /// True if the server rejects the checks with the given login.
-    pub needs_login: bool,
-    /// True if the login is only for the question for the sessions, because the checks need none.
-    pub has_session_login: bool,
-    /// Why the server does not say which sessions are idle.
-    pub session_problem: Option<grants::SessionProblem>,
-    /// True if the server's certificate cannot be verified.
-    pub needs_ca: bool,
-    /// Why a configuration would not work, and what is needed.
-    pub obstacle: Option<String>,
-    /// Sentences for the operator.
-    pub findings: Vec<String>,
-}
-
-/// A server with its address.
-#[derive(Clone, Debug)]
-pub(super) struct Resolved {
-    pub line: ServerLine,
-    pub address: SocketAddr,
-    /// True if the system has answered there. Any other server has to be recognized before it gets
-    /// the login.
-    pub is_identified: bool,
-}
-
-impl Resolved {
-    /// Returns a server that has not answered yet.
-    pub const fn new(line: ServerLine, address: SocketAddr) -> Self {
-        Self {
-            line,
-            address,
-            is_identified: false,
-        }
-    }
-
-    /// Returns the addresses for clients and for checks.
-    pub fn addresses(&self) -> [SocketAddr; 2] {
-        let check_port = self.line.check_port.unwrap_or(self.address.port());
-        [self.address, SocketAddr::new(self.address.ip(), check_port)]
-    }
-
-    /// Looks up the server's address. As for `listen = "*"`, IPv4 is preferred.
-    pub async fn look_up(line: ServerLine, resolver: &SystemResolver) -> Result<Self, String> {
-        let address = match &line.address {
-            Endpoint::Address(address) => *address,
-            Endpoint::Host(host) => {
-                let answer = resolver.look_up(host).await;
-                let answer =
-                    answer.map_err(|why| format!("cannot resolve {}: {why}", host.name()))?;
-                let addresses = answer.addresses.into_iter();
-                let best = addresses.min_by_key(|address| (address.ip().is_loopback(), *address));
-                best.ok_or_else(|| format!("{} has no address", host.name()))?
-            }
-        };
-        Ok(Self::new(line, address))
-    }
-
-    /// Returns the servers that have an address.
-    pub async fn look_up_all(lines: &[ServerLine], resolver: &SystemResolver) -> Vec<Self> {
-        let lookups = lines
-            .iter()
-            .map(|line| Self::look_up(line.clone(), resolver));
-        join_all(lookups).await.into_iter().flatten().collect()
-    }
-}
-
-/// How the servers of a cluster are asked.
-#[derive(Clone, Debug)]
-pub(super) struct Approach {
-    pub system: &'static System,
-    /// The keys that replace those of the system.
-    pub keys: Table,
-}
-
-impl Approach {
-    /// Returns an approach without a password or token, which accepts any certificate.
-    fn anonymous(system: &'static System, tls: Option<bool>, access: &AccessOptions) -> Self {
-        let mut check = check_keys(system, tls, &AccessOptions::default());
-        if tls == Some(true) {
-            let mut keys = certificate_keys(access);
-            keys.extend(toml! { verify = false });
-            check.insert("tls".to_owned(), keys.into());
-        }
-        let mut keys = Table::from_iter([("check".to_owned(), check.into())]);
-        keys.extend(
-            access
-                .role
-                .clone()
-                .map(|role| ("role".to_owned(), role.into())),
-        );
-        Self { system, keys }
-    }
-
-    /// Returns the approach of the agent.
-    fn with_access(system: &'static System, tls: Option<bool>, access: &AccessOptions) -> Self {
-        let check = check_keys(system, tls, access);
-        let role = access.role.clone().unwrap_or_default();
-        let keys = [
-            ("check", check),
-            ("login", login_keys(system, access)),
-            ("role", role),
-        ]
-        .into_iter();
-        let keys = keys.filter(|(_, table)| !table.is_empty());
-        let keys = keys
-            .map(|(key, table)| (key.to_owned(), table.into()))
-            .collect();
-        Self { system, keys }
-    }
-
-    /// Returns a pool that only has `server`.
-    pub fn pool(&self, server: &Resolved) -> Result<Pool, String> {
-        let mut keys = self.keys.clone();
-        if self.keys.get("system").is_none() {
-            keys.insert("system".to_owned(), self.system.name.as_str().into());
-        }
-        keys.retain(|key, value| key != "system" || value.is_str());
-        keys.insert("server".to_owned(), server.address.to_string().into());
-        let check = keys.entry("check").or_insert(Table::new().into());
-        if let Value::Table(check) = check {
-            let timeout = humantime::format_duration(TIMEOUT).to_string();
-            check.extend(toml! { service_port = false timeout = timeout });
-            check.extend(
-                server
-                    .line
-                    .check_port
-                    .map(|port| ("port".to_owned(), i64::from(port).into())),
-            );
-        }
-        // This file is never applied. The cgroup allows loopback addresses.
-        let listen = if server.address.is_ipv4() {
-            "192.0.2.1:1"
-        } else {
-            "[2001:db8::1]:1"
-        };
-        let file = toml! {
-            cgroup = "/"
-            pool.db = keys
-            service.any = { listen = listen, pool = "db", route = "any" }
-        };
-        let mut config = Config::parse(&format_sections("", &file)).map_err(|problems| {
-            let messages: Vec<String> = problems
-                .into_iter()
-                .map(|problem| problem.message)
-                .collect();
-            messages.join("; ")
-        })?;
-        let mut pool = config.pools.remove("db").ok_or("no pool")?;
-        if let Endpoint::Host(host) = &server.line.address {
-            // The certificate must have this name.
-            pool.servers[0].host = Some(host.clone());
-        }
-        if !server.is_identified {
-            pool.servers[0].origin = Origin::Discovered;
-        }
-        Ok(pool)
-    }
-
-    /// Returns an inspector for `server`.
-    pub fn inspector(&self, server: &Resolved) -> Result<Inspector, String> {
-        let pool = self.pool(server)?;
-        Ok(Inspector::new(&pool, &pool.servers[0]))
-    }
-}
+use super::{leads, list, needs_login, variants};
+use crate::cli::init::approach::{Approach, TIMEOUT};
+use crate::cli::init::server_line::{Resolved, ServerLine};
+use crate::cli::init::target::{GivenHost, Target};
 
 /// A system that answers on a host.
-struct Found {
-    system: &'static System,
-    tls: Option<bool>,
-    server: Resolved,
+pub(super) struct Found {
+    pub system: &'static System,
+    pub tls: Option<bool>,
+    pub server: Resolved,
     /// The result of a check without credentials.
-    report: CheckReport,
+    pub report: CheckReport,
 }
 
-/// Examines the first host that runs a known system.
+/// The first host that runs a known system.
+pub(super) struct Detected<'a> {
+    pub host: &'a GivenHost,
+    pub best: Found,
+    /// The less likely systems on this host.
+    pub others: Vec<&'static System>,
+}
+
+/// Tries the hosts in their order.
 ///
 /// # Errors
 /// Lines that say what was tried.
-pub(super) async fn examine<'a>(
+pub(super) async fn find_system<'a>(
     target: &'a Target,
     resolver: &SystemResolver,
-) -> Result<Cluster<'a>, Vec<String>> {
+) -> Result<Detected<'a>, Vec<String>> {
     let mut tried = Vec::new();
     for host in &target.hosts {
-        let (found, failures) = detect(target, host, resolver).await;
+        let (found, failures) = on_host(target, host, resolver).await;
         let mut found = found.into_iter();
-        let Some(best) = found.next() else {
-            tried.push(match target.system {
-                Some(system) => format!("lb: {} does not answer on {}:", system.name, host.name),
-                None => format!("lb: found no known system on {}; tried:", host.name),
-            });
-            tried.extend(failures.iter().map(|failure| format!("  {failure}")));
-            continue;
-        };
-        let mut cluster = describe(best, target, resolver)
-            .await
-            .map_err(|why| vec![format!("lb: {why}")])?;
-        cluster.findings.extend(found.map(|Found { system, .. }| {
-            format!(
-                "{} also answers: `lb init {}://{}` selects it.",
-                system.title, system.name, host.name
-            )
-        }));
-        return Ok(cluster);
+        if let Some(best) = found.next() {
+            let others = found.map(|other| other.system).collect();
+            return Ok(Detected { host, best, others });
+        }
+        tried.push(match target.system {
+            Some(system) => format!("lb: {} does not answer on {}:", system.name, host.name),
+            None => format!("lb: found no known system on {}; tried:", host.name),
+        });
+        tried.extend(failures.iter().map(|failure| format!("  {failure}")));
     }
     if target.system.is_none() {
         tried.push(
@@ -279,7 +70,7 @@ pub(super) async fn examine<'a>(
 
 /// Returns the systems that answer on `host`, the most likely one first, and the failures of the
 /// others.
-async fn detect(
+async fn on_host(
     target: &Target,
     host: &GivenHost,
     resolver: &SystemResolver,
@@ -341,7 +132,7 @@ async fn detect(
         }
         // A web server would let each request of another protocol time out.
         let http = http_ports.entry(port).or_insert(None);
-        if http.is_some() && !check_type(system).starts_with("http") {
+        if http.is_some() && !system.check_type().is_http() {
             continue;
         }
         match identify(system, server, target, http).await {
@@ -406,13 +197,13 @@ async fn identify(
     http: &mut Option<bool>,
 ) -> Result<Found, String> {
     let is_named = target.system.is_some();
-    let variants: &[_] = match check_type(system) {
-        "postgresql" | "mysql" => &[None],
-        "https" => &[Some(true), Some(false)],
+    let variants: &[_] = match system.check_type() {
+        CheckType::Postgresql | CheckType::Mysql => &[None],
+        CheckType::Https => &[Some(true), Some(false)],
         _ if target.access.wants_tls() => &[Some(true), Some(false)],
         _ => &[Some(false), Some(true)],
     };
-    let is_http = check_type(system).starts_with("http");
+    let is_http = system.check_type().is_http();
     let is_default_port = [system.port(), system.check_port(), system.init.tls_port]
         .contains(&server.line.check_port.or(Some(server.address.port())));
     let mut failures = Vec::new();
@@ -424,7 +215,7 @@ async fn identify(
         if http.is_some() && *http != tls {
             continue;
         }
-        let approach = Approach::anonymous(system, tls, &target.access);
+        let approach = Approach::anonymous(system, tls, target);
         let report = approach.inspector(&server)?.check().await;
         if is_http && has_answered(&report) {
             *http = tls;
@@ -437,7 +228,7 @@ async fn identify(
                 _ => has_answered(&report),
             },
             outcome if is_generic && outcome.passed() => {
-                !members::leads(&report) || !variants::answers_any_path(&approach, &server).await
+                !leads(&report) || !variants::answers_any_path(&approach, &server).await
             }
             _ if is_generic => {
                 is_named && (report.http_status == Some(503) || needs_login(&report))
@@ -451,14 +242,16 @@ async fn identify(
                 is_named
                     || !is_http
                     || !system.pool.contains_key("discover")
-                    || members::entries(&approach, &server).await.is_ok()
+                    || list::entries(&approach, &server).await.is_ok()
             }
             // A replica that lags fails its check, and so does the leader of a standby cluster.
-            _ if report.http_status == Some(503) => members::entries(&approach, &server)
+            _ if report.http_status == Some(503) => list::entries(&approach, &server)
                 .await
                 .is_ok_and(|list| !list.is_empty()),
             _ if is_http => needs_login(&report) && (is_named || is_default_port),
-            Outcome::UnexpectedStatus | Outcome::UnexpectedContent => check_type(system) != "tcp",
+            Outcome::UnexpectedStatus | Outcome::UnexpectedContent => {
+                system.check_type() != CheckType::Tcp
+            }
             outcome => outcome.is_rejection(),
         };
         let server = Resolved {
@@ -483,191 +276,6 @@ async fn identify(
         Some(index) if is_named && !is_generic => Ok(failures.swap_remove(index)),
         index => Err(failures.swap_remove(index.unwrap_or(0)).report.detail),
     }
-}
-
-/// Returns true if the server wants another login.
-pub(super) fn needs_login(report: &CheckReport) -> bool {
-    matches!(
-        report.outcome,
-        Outcome::LoginRejected | Outcome::LoginRequired
-    ) || matches!(report.http_status, Some(401 | 403))
-}
-
-/// Checks the server as the agent would, and finds the other members.
-async fn describe<'a>(
-    found: Found,
-    target: &'a Target,
-    resolver: &SystemResolver,
-) -> Result<Cluster<'a>, String> {
-    let Found {
-        mut system,
-        tls,
-        mut server,
-        mut report,
-    } = found;
-    let lacks_tls = tls == Some(false) && target.access.wants_tls();
-    let mut obstacle = lacks_tls.then(|| "it does not use TLS; enable TLS on the server, name its port for TLS, or remove the options for TLS".to_owned());
-    let mut approach = match lacks_tls {
-        true => Approach::anonymous(system, tls, &target.access),
-        false => Approach::with_access(system, tls, &target.access),
-    };
-    // The password of the database must not go to the API of its cluster manager.
-    let has_session_login =
-        asks_another_program(system) && !needs_login(&report) && target.access.token_file.is_none();
-    if has_session_login && let Some(Value::Table(mut login)) = approach.keys.remove("login") {
-        login.insert("allow_cleartext".to_owned(), false.into());
-        approach
-            .keys
-            .insert("sessions".to_owned(), toml! { login = login }.into());
-    }
-    if tls == Some(true) || !approach.keys.is_empty() {
-        report = approach.inspector(&server)?.check().await;
-    }
-    let mut given = &target.hosts[..];
-    if matches!(
-        report.outcome,
-        Outcome::UnexpectedContent | Outcome::LoginRejected
-    ) {
-        // Sentinels often have no password, unlike their servers.
-        let asker = match report.outcome {
-            Outcome::LoginRejected => Approach::anonymous(system, tls, &target.access),
-            _ => approach.clone(),
-        };
-        match variants::monitored_leader(&asker, &server, resolver).await {
-            Ok(Some(leader)) => {
-                let inspector = approach.inspector(&leader)?;
-                report = inspector.check().await;
-                // Only the monitor knows the successor of a dead leader, so it is asked again.
-                let is_silent = report.outcome.code().is_connect_failure();
-                if inspector.withholds_login() || is_silent {
-                    let (monitor, leader) = (server.line.address, leader.line.address);
-                    let why = report.detail;
-                    return Err(format!("cannot use {leader}, which {monitor} names: {why}"));
-                }
-                (server, given) = (leader, &[]);
-            }
-            Ok(None) => {}
-            Err(why) => obstacle = Some(why),
-        }
-    }
-    let mut hint = None;
-    if report.role.is_some() {
-        obstacle = obstacle.or(variants::why_unsupported(&approach, &server).await);
-        match variants::hidden_system(&approach, &server).await {
-            Some(variant) if target.system.is_none() => {
-                (system, report) = variant;
-                approach.system = system;
-            }
-            Some((variant, _)) if variant.name != system.name => {
-                hint = Some(format!(
-                    "It runs {}: for that, write {}://.",
-                    variant.title, variant.name
-                ));
-            }
-            _ => {}
-        }
-    }
-    let needs_ca = report.outcome == Outcome::TlsFailed;
-    if needs_ca {
-        approach = Approach::anonymous(system, tls, &target.access);
-    }
-    let can_ask = obstacle.is_none() && !needs_ca && !needs_login(&report);
-    let mut may_have_list = false;
-    if can_ask {
-        may_have_list = members::is_list_unavailable(&approach, &server).await;
-        members::add_optional_list(&mut approach, &server, target.access.common_check_port()).await;
-        use_only_port(&approach, &mut server, given).await?;
-    }
-    let session_problem = match can_ask {
-        true => grants::find_problem(&approach.pool(&server)?, server.address).await,
-        false => None,
-    };
-    let identity = approach.pool(&server).ok().and_then(|pool| pool.identity);
-    let identity = identity.filter(|it| it.cluster_name.is_some());
-    let name = identity.zip(report.identity.cluster.as_ref());
-    let mut cluster = Cluster {
-        name: name.map(|(check, cluster)| check.name_in(cluster).to_owned()),
-        has_session_login,
-        session_problem,
-        system,
-        access: &target.access,
-        tls,
-        examined: server.address,
-        approach: approach.clone(),
-        servers: Vec::new(),
-        resolved: Vec::new(),
-        write_port: ports::WRITE_PORT,
-        may_have_list,
-        given: Vec::new(),
-        strangers: Vec::new(),
-        doubt: None,
-        addresses: Vec::new(),
-        has_list: false,
-        discover: None,
-        reach: Reach::default(),
-        needs_login: needs_login(&report) || system.init.needs_login && needs_ca,
-        needs_ca,
-        obstacle: obstacle.map(|why| format!("cannot use {}: {why}", server.line.address)),
-        findings: vec![format!(
-            "Found {} on {}: {}.",
-            system.title,
-            server.line.address.host(),
-            members::summarize(&report)
-        )],
-    };
-    cluster.findings.extend(hint);
-    if cluster.needs_login
-        && system.init.monitor.is_some()
-        && !given.is_empty()
-        && system.port() != Some(server.address.port())
-    {
-        cluster.findings.push("If this port belongs to a Sentinel, the result is wrong: add --password-file, and try again.".to_owned());
-    }
-    if needs_ca && target.access.has_secret() {
-        cluster.findings.push(
-            "The login is not sent to a server whose certificate cannot be verified: correct \
-             --ca-file or --server-name."
-                .to_owned(),
-        );
-    }
-    members::find(
-        &mut cluster,
-        &approach,
-        (server, &report),
-        (given, resolver),
-    )
-    .await?;
-    // The monitor can select each of these servers, so all of them count as named.
-    if given.is_empty() {
-        cluster.given.clone_from(&cluster.servers);
-    }
-    Ok(cluster)
-}
-
-/// Sends the clients to the given port, too, if it has answered `/primary` and nothing speaks for the
-/// system's default: that port is closed, and no member list names one.
-async fn use_only_port(
-    approach: &Approach,
-    server: &mut Resolved,
-    given: &[GivenHost],
-) -> Result<(), String> {
-    let (system, check_port) = (approach.system, server.line.check_port);
-    let leader_path = system
-        .pool_default(&["role", "leader"])
-        .and_then(Value::as_str);
-    if let Some(port) = check_port.filter(|_| check_port != system.check_port())
-        && leader_path == Some("/primary")
-        && given.iter().any(|host| host.port == check_port)
-        && probe_port(server.address, TIMEOUT).await.is_err()
-        && members::entries(approach, server)
-            .await
-            .unwrap_or_default()
-            .is_empty()
-    {
-        server.address.set_port(port);
-        server.line.address = Endpoint::parse(&server.line.address.host(), Some(port))?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use lb_host::network::nics::Nics;
 use super::reach::Reach;
 
 /// The usual port for writes. The next port is for reads.
-pub(super) const WRITE_PORT: u16 = 5000;
+pub const WRITE_PORT: u16 = 5000;
 /// The distance to the next pair, which leaves room for further nodes with consecutive ports.
 const STEP: usize = 100;
 

@@ -7,7 +7,7 @@ use lb_host::network::nics::Nics;
 
 /// How connections get to the servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Reach {
+pub enum Reach {
     /// Over Ethernet, with one address family.
     #[default]
     Ethernet,

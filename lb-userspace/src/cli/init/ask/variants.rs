@@ -3,11 +3,11 @@
 use lb_config::System;
 use lb_engine::CheckReport;
 use lb_host::network::resolver::SystemResolver;
-use toml::{Table, toml};
+use toml::toml;
 
-use super::detect::{Approach, Resolved};
-use super::file::check_type;
-use super::members::named_by;
+use super::list::named_by;
+use crate::cli::init::approach::Approach;
+use crate::cli::init::server_line::Resolved;
 
 /// Returns a more specific system with the same protocol, whose `open_port` a firewall hides.
 pub(super) async fn hidden_system(
@@ -15,7 +15,7 @@ pub(super) async fn hidden_system(
     server: &Resolved,
 ) -> Option<(&'static System, CheckReport)> {
     let is_variant = |system: &&System| {
-        system.init.open_port.is_some() && check_type(system) == check_type(approach.system)
+        system.init.open_port.is_some() && system.check_type() == approach.system.check_type()
     };
     let system = System::all().iter().find(is_variant)?;
     let approach = Approach {
@@ -29,10 +29,7 @@ pub(super) async fn hidden_system(
 /// Returns true for a web server that answers any path with status 200, and so seems to lead.
 pub(super) async fn answers_any_path(approach: &Approach, server: &Resolved) -> bool {
     for path in ["/replica", "/lb-expects-status-404"] {
-        let mut approach = approach.clone();
-        approach
-            .keys
-            .extend(toml! { role = { leader = path, replica = false } });
+        let approach = approach.with("role", toml! { leader = path replica = false });
         if let Ok(inspector) = approach.inspector(server)
             && inspector.check().await.outcome != lb_engine::Outcome::Answered
         {
@@ -45,12 +42,8 @@ pub(super) async fn answers_any_path(approach: &Approach, server: &Resolved) -> 
 /// Returns the reason if the server runs in a mode for which `lb` is not suitable.
 pub(super) async fn why_unsupported(approach: &Approach, server: &Resolved) -> Option<String> {
     for (pattern, reason) in approach.system.init.unsupported.clone() {
-        let mut approach = approach.clone();
-        approach.keys.extend(toml! { role = false });
-        let check = approach.keys.entry("check").or_insert(Table::new().into());
-        check
-            .as_table_mut()?
-            .extend(toml! { expect = { regex = pattern } });
+        let approach = approach.with("role", false);
+        let approach = approach.with_check_keys(toml! { expect = { regex = pattern } });
         let outcome = approach.inspector(server).ok()?.check().await.outcome;
         if outcome.passed() && outcome != lb_engine::Outcome::LastResort {
             return Some(reason);

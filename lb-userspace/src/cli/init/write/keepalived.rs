@@ -13,7 +13,7 @@ const PRIORITY_MAX: usize = 250;
 
 /// The VRRP instance that moves the addresses of a configuration.
 #[derive(Debug)]
-pub(super) struct KeepalivedText {
+pub struct KeepalivedText {
     balancers: Vec<IpAddr>,
     /// The NIC for advertisements.
     interface: String,

@@ -1,4 +1,4 @@
-//! `lb init raft://HOSTS/PATH`: compares the nodes' answers at that path, and derives the table `role`.
+//! Compares the pages of the nodes of a Raft service, and derives the table `role`.
 
 mod fields;
 mod report;
@@ -8,126 +8,106 @@ mod tests;
 mod vocabulary;
 
 use fields::Field;
-use futures_util::future::join_all;
-use lb_checks::probe::inspect::{Inspector, Page};
-use lb_config::secrets::hide_query;
-use lb_config::text::printable_lines;
-use toml::Table;
+use lb_checks::probe::interpret::Interpreter;
+use lb_config::Password;
+use lb_config::secrets::{HIDDEN, hide_query};
+use lb_engine::CheckReport;
+use rule::{Rule, Unclear};
 
-use super::detect::{Approach, Cluster, Resolved};
-use super::file::ConfigText;
-use super::members;
+use super::findings::{self, Summary};
+use super::{plain_pool, refusal, single_balancer};
+use crate::cli::Failure;
+use crate::cli::init::ask::{Answer, Pages, Survey, leads};
+use crate::cli::init::plan::RolePlan;
+use crate::cli::init::target::Target;
 
-/// The table `role` for a cluster.
+/// The path that only a replica answers with status 200, if the service has it.
+pub const REPLICA_PATH: &str = "/replica";
+
+/// The rule for a cluster.
+#[derive(Default)]
 pub(super) struct Proposal {
-    pub role: Table,
-    /// Lines that say what each node has answered.
-    pub quotes: Vec<String>,
+    pub role: RolePlan,
+    /// What each node is by this rule.
+    pub roles: Vec<Summary>,
 }
 
-/// A node that has answered.
-struct Answer {
-    server: Resolved,
-    inspector: Inspector,
-    page: Page,
-}
-
-/// Asks each server of `cluster` for `path`.
+/// Returns the rule that the `pages` show.
 ///
 /// # Errors
 /// Lines that say why the answers name no leader, and what to do.
-pub(super) async fn propose(cluster: &Cluster<'_>, path: &str) -> Result<Proposal, Vec<String>> {
-    let shown_path = hide_query(path);
-    if cluster.needs_login {
-        let problem = format!(
-            "lb: {shown_path} needs a valid login; give --user and --password-file, or --token-file"
+pub(super) fn propose(
+    target: &Target,
+    survey: &Survey,
+    pages: &Pages,
+) -> Result<Proposal, Failure> {
+    if survey.contact.needs_login() {
+        let why = format!(
+            "{} needs a valid login; give --user and --password-file, or --token-file",
+            hide_query(&pages.path)
         );
-        return Err(cluster
-            .findings
-            .iter()
-            .map(|line| printable_lines(line))
-            .chain([problem])
-            .collect());
+        return Err(refusal(&findings::describe(target, survey, &[]), &why));
     }
-    let (answers, failures) = ask_all(cluster, path).await;
-    let quote = |fields: &[&Field]| {
-        let heading = vec![format!("The answers to GET {shown_path}:")];
-        [
-            heading,
-            report::quote_answers(&answers, fields),
-            failures.clone(),
-        ]
-        .concat()
-    };
+    let answers = &pages.answers;
     if answers.len() < 2 {
-        let problem = "lb: the answers of the leader and a follower are needed; start all nodes, and name them in the URL";
-        return Err([quote(&[]), vec![problem.to_owned()]].concat());
+        let why = "the answers of the leader and a follower are needed; start all nodes, and name \
+                   them in the URL";
+        return Err(refusal(&report::quote_answers(pages, &[]), why));
     }
-    let statuses = Vec::from_iter(answers.iter().map(|answer| answer.page.status));
-    let bodies = Vec::from_iter(answers.iter().map(|answer| &answer.page.body[..]));
+    let statuses = Vec::from_iter(answers.iter().map(|answer| answer.page().status));
+    let bodies = Vec::from_iter(answers.iter().map(|answer| &answer.page().body[..]));
     let fields = Field::all_of(&bodies);
-    let problem = match rule::find(path, &statuses, &fields) {
-        Ok(rule) if selects_only(cluster, &rule.keys, &answers[rule.leader]).await => {
-            let (mut role, quotes) = (rule.keys, quote(&rule.fields));
-            if role["leader"].is_str() && has_replica_path(cluster, &answers).await {
-                role.remove("replica");
-            }
-            return Ok(Proposal { role, quotes });
-        }
-        Ok(_) => rule::Unclear::Contradiction,
-        Err(problem) => problem,
-    };
-    let mut lines = quote(&[]);
-    lines.extend(report::list_differences(&answers, &fields));
-    lines.push(format!(
-        "\nlb: {problem}. During an election, try again. Otherwise, complete the last line of this file:\n"
-    ));
-    let file = ConfigText::of(cluster).outline() + &report::role_to_complete(path, &fields);
-    lines.extend(file.lines().map(|line| format!("    {line}")));
-    Err(lines)
-}
-
-/// Returns the answers, and a line for each server without one.
-async fn ask_all(cluster: &Cluster<'_>, path: &str) -> (Vec<Answer>, Vec<String>) {
-    let requests = cluster
-        .resolved
-        .iter()
-        .map(|server| ask(&cluster.approach, server.clone(), path));
-    let (mut answers, mut failures) = (Vec::new(), Vec::new());
-    for (server, result) in cluster.resolved.iter().zip(join_all(requests).await) {
-        match result {
-            Ok(answer) => answers.push(answer),
-            Err(why) => failures.push(format!("  {}: {why}", server.line.address)),
-        }
-    }
-    (answers, failures)
-}
-
-async fn ask(approach: &Approach, server: Resolved, path: &str) -> Result<Answer, String> {
-    let inspector = approach.inspector(&server)?;
-    let page = inspector.page(path).await?;
-    Ok(Answer {
-        server,
-        inspector,
-        page,
+    let rule = rule::find(&pages.path, &statuses, &fields);
+    let proposal = rule.and_then(|rule| verify(survey, pages, rule));
+    proposal.map_err(|problem| {
+        let mut lines = report::quote_answers(pages, &[]);
+        lines.extend(report::list_differences(answers, &fields));
+        lines.push(format!(
+            "\nlb: {problem}. During an election, try again. Otherwise, complete the last line of this file:\n"
+        ));
+        let file = outline(target, survey) + &report::role_to_complete(&pages.path, &fields);
+        lines.extend(file.lines().map(|line| format!("    {line}")));
+        Failure::Problems(lines)
     })
 }
 
-/// Returns true if the agent's own check with `role` finds this leader, and no other.
-async fn selects_only(cluster: &Cluster<'_>, role: &Table, leader: &Answer) -> bool {
-    let mut approach = cluster.approach.clone();
-    approach.keys.insert("role".to_owned(), role.clone().into());
-    let claimants = members::find_claimants(&approach, &cluster.resolved).await;
-    matches!(claimants[..], [only] if only.address == leader.server.address)
+/// Applies the agent's own check with `rule` to the answers. It must find this leader, and no other.
+fn verify(survey: &Survey, pages: &Pages, rule: Rule<'_>) -> Result<Proposal, Unclear> {
+    let mut role = RolePlan {
+        comment: report::quote_answers(pages, &rule.fields),
+        keys: rule.keys,
+    };
+    let is_replica = |answer: &Answer| !answer.passes(&pages.path) && answer.passes(REPLICA_PATH);
+    if role.keys["leader"].is_str() && pages.answers.iter().any(is_replica) {
+        role.keys.remove("replica");
+    }
+    let mut roles = Vec::new();
+    for (node, answer) in pages.answers.iter().enumerate() {
+        let report = interpret(survey, &role, answer).ok_or(Unclear::Contradiction)?;
+        if leads(&report) != (node == rule.leader) {
+            return Err(Unclear::Contradiction);
+        }
+        let summary = answer.quote(&findings::summarize(&report));
+        roles.push((answer.server.line.address.clone(), summary));
+    }
+    Ok(Proposal { role, roles })
 }
 
-/// Returns true if a follower passes the system's path for replicas.
-async fn has_replica_path(cluster: &Cluster<'_>, answers: &[Answer]) -> bool {
-    let path = cluster.system.pool_default(&["role", "replica"]);
-    let Some(path) = path.and_then(toml::Value::as_str) else {
-        return false;
-    };
-    let followers = answers.iter().filter(|answer| answer.page.status != 200);
-    let pages = join_all(followers.map(|answer| answer.inspector.page(path))).await;
-    pages.iter().flatten().any(|page| page.status == 200)
+fn interpret(survey: &Survey, role: &RolePlan, answer: &Answer) -> Option<CheckReport> {
+    let approach = survey.contact.approach.with("role", role.keys.clone());
+    let pool = approach.pool(&answer.server).ok()?;
+    Some(Interpreter::new(&pool, &pool.servers[0]).check_pages(&answer.pages))
+}
+
+/// Returns the file for a message: without `role`, comments and the password.
+fn outline(target: &Target, survey: &Survey) -> String {
+    let mut pool = plain_pool(target, survey);
+    if let Some(password) = &mut pool.access.password {
+        *password = Password(HIDDEN.to_owned());
+    }
+    let text = single_balancer(pool, survey.network).to_string();
+    let lines = text.split_inclusive('\n');
+    lines
+        .filter(|line| !line.starts_with(['#', '\n']))
+        .collect()
 }

@@ -1,12 +1,12 @@
 //! Quotes the answers of the nodes for the operator.
 
-use lb_config::secrets::{HIDDEN, hide_passwords, hide_query};
+use lb_config::secrets::{HIDDEN, hide_query};
 use lb_config::toml_text::format_value;
 
-use super::Answer;
 use super::fields::Field;
 use super::rule::{is_leader_name, is_own_name};
 use super::vocabulary::{ROLE_KEY, SECRET_KEY};
+use crate::cli::init::ask::{Answer, Pages};
 
 /// Maximum number of listed fields. A page with metrics has hundreds that differ.
 const FIELDS_MAX: usize = 30;
@@ -14,9 +14,10 @@ const FIELDS_MAX: usize = 30;
 const WORD_MAX: usize = 12;
 
 /// Returns a line for each node, with its status and its values in `fields`.
-pub(super) fn quote_answers(answers: &[Answer], fields: &[&Field]) -> Vec<String> {
-    let lines = answers.iter().enumerate().map(|(node, answer)| {
-        let mut parts = vec![format!("status {}", answer.page.status)];
+pub(super) fn quote_answers(pages: &Pages, fields: &[&Field]) -> Vec<String> {
+    let heading = format!("The answers to GET {}:", hide_query(&pages.path));
+    let answers = pages.answers.iter().enumerate().map(|(node, answer)| {
+        let mut parts = vec![format!("status {}", answer.page().status)];
         parts.extend(fields.iter().map(|field| {
             let name = answer.quote(field.place.name());
             format!(
@@ -26,7 +27,13 @@ pub(super) fn quote_answers(answers: &[Answer], fields: &[&Field]) -> Vec<String
         }));
         format!("  {}: {}", answer.server.line.address, parts.join(", "))
     });
-    lines.collect()
+    let failures = pages.failures.iter();
+    let failures = failures.map(|(server, why)| format!("  {server}: {why}"));
+    [heading]
+        .into_iter()
+        .chain(answers)
+        .chain(failures)
+        .collect()
 }
 
 /// Returns the lines that list the fields with different values.
@@ -73,7 +80,7 @@ fn may_be_secret(field: &Field, value: &str) -> bool {
 
 fn describe_missing_name(answers: &[Answer], field: &Field) -> Option<String> {
     let mut nodes = answers.iter().zip(&field.values);
-    let (answer, _) = nodes.find(|(answer, name)| answer.page.status == 200 && name.is_none())?;
+    let (answer, _) = nodes.find(|(answer, name)| answer.page().status == 200 && name.is_none())?;
     is_own_name(field).then(|| {
         format!(
             "{} has no name at {}, so lb cannot see when it leads. In hraftd, give -raddr an IP address.",
@@ -91,10 +98,4 @@ pub(super) fn role_to_complete(path: &str, fields: &[Field]) -> String {
         false => r#"{ body = "TEXT THAT ONLY THE LEADER SENDS" }"#,
     };
     format!("[pool.db.role]\npath = {path}\nleader = {condition}")
-}
-
-impl Answer {
-    fn quote(&self, text: &str) -> String {
-        self.inspector.excerpt(&hide_passwords(&hide_query(text)))
-    }
 }

@@ -1,0 +1,84 @@
+//! Step 1: asks the servers and this host. The results are facts, which no later step changes.
+//!
+//! Only the given hosts and the members that they name are contacted. A password is only sent to a
+//! server whose system is known.
+
+mod contact;
+mod detect;
+mod list;
+mod members;
+mod network;
+mod pages;
+mod ports;
+mod reach;
+mod search;
+mod variants;
+
+pub(super) use contact::Contact;
+use lb_config::System;
+use lb_engine::{CheckReport, Outcome, Role};
+use lb_host::network::resolver::SystemResolver;
+pub(super) use members::{Finding, ListUse, Members, Omission};
+pub(super) use network::{Network, peers};
+pub(super) use pages::{Answer, Pages, pages};
+pub(super) use ports::WRITE_PORT;
+pub(super) use reach::Reach;
+
+use super::target::Target;
+
+/// What is known about a cluster.
+pub(super) struct Survey {
+    pub contact: Contact,
+    pub members: Members,
+    pub network: Network,
+    /// The host that has answered, as the command line names it.
+    pub host: String,
+    /// The further systems that run there.
+    pub other_systems: Vec<&'static System>,
+}
+
+impl Survey {
+    pub const fn system(&self) -> &'static System {
+        self.contact.approach.system
+    }
+}
+
+/// Examines the cluster of the first host that runs a known system.
+///
+/// # Errors
+/// Lines that say what was tried.
+pub(super) async fn survey(
+    target: &Target,
+    resolver: &SystemResolver,
+) -> Result<Survey, Vec<String>> {
+    let as_lines = |why| vec![format!("lb: {why}")];
+    let detected = detect::find_system(target, resolver).await?;
+    let contact = contact::establish(detected.best, target, resolver).await;
+    let contact = contact.map_err(as_lines)?;
+    let members = members::find(&contact, contact.given_hosts(target), resolver).await;
+    let members = members.map_err(as_lines)?;
+    let network = Network::of(&members.resolved(), &[], Some(members.first_address)).await;
+    Ok(Survey {
+        contact,
+        members,
+        network,
+        host: detected.host.name.clone(),
+        other_systems: detected.others,
+    })
+}
+
+/// Returns true if the server wants another login.
+pub(super) fn needs_login(report: &CheckReport) -> bool {
+    matches!(
+        report.outcome,
+        Outcome::LoginRejected | Outcome::LoginRequired
+    ) || matches!(report.http_status, Some(401 | 403))
+}
+
+/// Returns true if the server claims to lead.
+pub(super) fn leads(report: &CheckReport) -> bool {
+    report
+        .role
+        .as_ref()
+        .is_some_and(|it| it.role == Role::Leader)
+}

@@ -1,0 +1,91 @@
+//! Converts the options of the command line to keys of a pool. The servers are asked with the keys
+//! that the file gets.
+
+use std::path::Path;
+
+use lb_config::{CheckType, System};
+use toml::{Table, Value};
+
+use super::target::AccessOptions;
+
+/// Returns true if the checks ask an API, and the question for the sessions asks the server itself.
+pub(super) fn asks_another_program(system: &System) -> bool {
+    system.pool.contains_key("sessions") && system.check_type().is_http()
+}
+
+/// Returns the keys of `check` that differ from those of the system. `tls` is `None` if the system
+/// decides about TLS.
+pub(super) fn check_keys(system: &System, tls: Option<bool>, access: &AccessOptions) -> Table {
+    let mut check = Table::new();
+    let mut set = |key: &str, value: Value| check.insert(key.to_owned(), value);
+    match (
+        system.check_type(),
+        tls.or(access.wants_tls().then_some(true)),
+    ) {
+        (CheckType::Http, Some(true)) => set("type", "https".into()),
+        (CheckType::Https, Some(false)) => set("type", "http".into()),
+        (CheckType::Http | CheckType::Https, _) | (_, None | Some(false)) => None,
+        (_, Some(true)) => set("tls", true.into()),
+    };
+    if let Some(port) = access.common_check_port() {
+        set("port", i64::from(port).into());
+    }
+    let mut keys = certificate_keys(access);
+    keys.extend(
+        access
+            .ca_file
+            .as_deref()
+            .map(|file| ("ca_file".to_owned(), path_value(file))),
+    );
+    keys.extend(
+        access
+            .server_name
+            .as_deref()
+            .map(|name| ("server_name".to_owned(), name.into())),
+    );
+    if !keys.is_empty() {
+        set("tls", keys.into());
+    }
+    check
+}
+
+/// Returns the keys of `tls` for the client certificate.
+pub(super) fn certificate_keys(access: &AccessOptions) -> Table {
+    let files = [
+        ("certificate", &access.cert_file),
+        ("key", &access.key_file),
+    ]
+    .into_iter();
+    files
+        .filter_map(|(key, file)| Some((key.to_owned(), path_value(file.as_deref()?))))
+        .collect()
+}
+
+/// Returns the keys of `login`.
+pub(super) fn login_keys(system: &System, access: &AccessOptions) -> Table {
+    let can_be_exposed = access.has_secret() && system.check_type() == CheckType::Postgresql;
+    let keys = [
+        ("user", access.user.as_deref().map(Value::from)),
+        (
+            "password",
+            access
+                .password
+                .as_ref()
+                .map(|password| password.0.as_str().into()),
+        ),
+        (
+            "password_file",
+            access.password_file.as_deref().map(path_value),
+        ),
+        ("token_file", access.token_file.as_deref().map(path_value)),
+        ("database", access.database.as_deref().map(Value::from)),
+        ("allow_cleartext", can_be_exposed.then_some(false.into())),
+    ];
+    let keys = keys.into_iter();
+    keys.filter_map(|(key, value)| Some((key.to_owned(), value?)))
+        .collect()
+}
+
+fn path_value(path: &Path) -> Value {
+    path.to_string_lossy().into_owned().into()
+}

@@ -1,0 +1,47 @@
+//! The settings of a configuration with one pool, a write service and a read service.
+
+use lb_config::System;
+use toml::{Table, Value};
+
+use super::ask::Network;
+use super::peers::PeerLayout;
+use super::server_line::ServerLine;
+use super::target::AccessOptions;
+
+/// The result of step 2, and all that step 3 needs.
+#[derive(Clone, Debug)]
+pub(super) struct Plan {
+    pub pool: PoolPlan,
+    pub network: Network,
+    /// The next port is for reads.
+    pub write_port: u16,
+    /// True if the configuration needs the kernel program.
+    pub has_hook: bool,
+    pub peers: Option<PeerLayout>,
+}
+
+/// The only part that can change while the agent runs.
+#[derive(Clone, Debug)]
+pub(super) struct PoolPlan {
+    pub system: &'static System,
+    pub servers: Vec<ServerLine>,
+    /// Whether the check port uses TLS. `None` if the system decides.
+    pub tls: Option<bool>,
+    pub access: AccessOptions,
+    /// True if the login is only for the question for the sessions.
+    pub has_session_login: bool,
+    /// Replaces the system's value.
+    pub discover: Option<Value>,
+    /// The name that a comment offers for `identity.expect`.
+    pub cluster_name: Option<String>,
+    pub role: RolePlan,
+}
+
+/// How the servers show their roles, as far as that differs from the system's defaults.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RolePlan {
+    /// The table `role`.
+    pub keys: Table,
+    /// The comment above that table.
+    pub comment: Vec<String>,
+}
