@@ -27,7 +27,7 @@ const UNSAFE_ALLOWED: [&str; 15] = [
     "lb-userspace/checks/",
     "lb-userspace/host/",
     "lb-userspace/kernel/",
-    "lb-userspace/shell/src/",
+    "lb-userspace/proxy/src/socket_queues.rs",
     "tests/lab/src/balancer/unit/mod.rs",
     "tests/lab/src/lab/",
     "tests/src/traffic/frames.rs",
@@ -216,7 +216,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
     ),
     (
         "lb-userspace/shell/src/",
-        &["proxy", "paths", "kubernetes", "peers", "operator", "agent"],
+        &["paths", "kubernetes", "peers", "operator", "agent"],
     ),
 ];
 
@@ -392,7 +392,7 @@ fn each_rule_detects_an_example_violation() {
     assert_eq!(trailing_whitespace(&source("a.md", "a \nb\n\t")).len(), 2);
     let import = |path| source(path, "//! x\nuse crate::agent::run;\n");
     assert_eq!(
-        layer_violations(&import("lb-userspace/shell/src/proxy/mod.rs")).len(),
+        layer_violations(&import("lb-userspace/shell/src/paths/mod.rs")).len(),
         1
     );
     assert_eq!(

@@ -1,16 +1,13 @@
-//! The IO of the agent, together with [`lb_host`], [`lb_kernel`] and [`lb_checks`]. It sends events
-//! to [`lb_engine`], and executes the actions.
+//! The IO of the agent, together with [`lb_host`], [`lb_kernel`], [`lb_proxy`] and [`lb_checks`]. It
+//! sends events to [`lb_engine`], and executes the actions.
 //!
 //! A folder imports only from the folders above it in this list:
 //!
-//! - [`proxy`]: the data path in the agent
 //! - [`paths`]: what spans both data paths: the queue, and their counters and connections
 //! - [`kubernetes`]: the pods of Services, from the API of Kubernetes
 //! - [`peers`]: replication of connections to the other balancers
 //! - [`operator`]: admin socket, web port, connection log, history, `lb trace`
 //! - [`agent`]: the start and the main loop
-
-pub mod proxy;
 
 pub mod paths;
 

@@ -35,7 +35,7 @@ use crate::operator::history::History;
 use crate::operator::trace::Tracer;
 use crate::paths::{ConnectionQueue, PathReader};
 use crate::peers::{OwnHost, PeerLink, PeerRequest};
-use crate::proxy::{Inheritance, Proxy};
+use lb_proxy::{Inheritance, Proxy};
 
 /// What the data paths need from the rest of the agent.
 pub(super) struct Surroundings<'a> {

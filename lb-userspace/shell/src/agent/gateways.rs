@@ -8,7 +8,7 @@ use lb_host::network::next_hops::{Move, find_gateways};
 use lb_host::network::nics::NicUpdates;
 use lb_kernel::flows::{FlowSweeper, KnownPeers};
 
-use crate::proxy::ProxyReader;
+use lb_proxy::ProxyReader;
 
 /// The time between two searches. A shorter connection is unlikely to meet a router's failover.
 const INTERVAL: Duration = Duration::from_secs(3);

@@ -39,7 +39,7 @@ use crate::agent::sweeps::{UsageMonitor, report_sweeps};
 use crate::operator::connection_log::LogMaps;
 use crate::paths::KernelReader;
 use crate::peers::{PeerLink, source_addresses};
-use crate::proxy::ProxyReader;
+use lb_proxy::ProxyReader;
 
 /// The attached programs, and their tables.
 pub(super) struct KernelPath {

@@ -55,7 +55,7 @@ pub fn start_log(format: Format, level: LevelFilter) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the directives for the crates that were modules of `lb_userspace` in earlier releases, so
+/// Returns the directives for the crates that were modules of another crate in earlier releases, so
 /// that a `RUST_LOG` for such a release selects the same messages.
 fn for_moved_modules(directive: &str) -> Vec<String> {
     let (target, level) = directive.split_once('=').unwrap_or((directive, "trace"));
@@ -65,6 +65,8 @@ fn for_moved_modules(directive: &str) -> Vec<String> {
         ("lb_userspace::shell::network", "lb_host::network"),
         ("lb_userspace::shell::kernel", "lb_kernel"),
         ("lb_userspace::shell::checks", "lb_checks"),
+        ("lb_userspace::shell::proxy", "lb_proxy"),
+        ("lb_shell::proxy", "lb_proxy"),
     ];
     let directives = moved.into_iter().filter_map(|(old, new)| {
         let module = target
@@ -80,7 +82,10 @@ fn a_log_filter_for_a_former_module_applies_to_its_crate() {
     let flows = for_moved_modules("lb_userspace::shell::kernel::flows=debug");
     assert!(flows.contains(&"lb_kernel::flows=debug".to_owned()));
     let proxy = for_moved_modules("lb_userspace::shell::proxy");
-    assert_eq!(proxy, ["lb_shell::proxy=trace"]);
+    assert!(proxy.contains(&"lb_proxy=trace".to_owned()));
+    assert_eq!(for_moved_modules("lb_shell=debug"), ["lb_proxy=debug"]);
+    let log = for_moved_modules("lb_shell::proxy::log=debug");
+    assert_eq!(log, ["lb_proxy::log=debug"]);
     assert!(for_moved_modules("lb_userspace=warn").contains(&"lb_checks=warn".to_owned()));
     assert!(for_moved_modules("info").is_empty());
 }

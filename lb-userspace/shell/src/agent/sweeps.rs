@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use crate::agent::unanswered::UnansweredMonitor;
 use crate::operator::history::History;
-use crate::proxy::ProxyReader;
+use lb_proxy::ProxyReader;
 
 /// The table counts as nearly full from this percentage on.
 const NEARLY_FULL: u64 = 90;

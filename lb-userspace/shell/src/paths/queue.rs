@@ -22,7 +22,7 @@ use lb_kernel::tables::kernel_timeouts;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, sleep_until};
 
-use crate::proxy::{Change, WaitingClients};
+use lb_proxy::{Change, WaitingClients};
 
 /// Minimum queue timeout of a paused service. The timeout starts when the pause ends.
 const MIN_TIMEOUT_AFTER_PAUSE: Duration = Duration::from_secs(1);

@@ -21,7 +21,7 @@ use lb_kernel::sockets::SocketTable;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
-use crate::proxy::ProxyReader;
+use lb_proxy::ProxyReader;
 
 /// If no server answers any client for this time, a network problem is reported. A failed server is
 /// usually DOWN sooner.

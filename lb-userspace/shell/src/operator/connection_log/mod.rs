@@ -40,7 +40,7 @@ use self::line::LogLine;
 use self::names::NameTable;
 use self::output::{Output, syslog_header};
 use crate::paths::PathReader;
-use crate::proxy::LogBuffer;
+use lb_proxy::LogBuffer;
 
 /// Time between two reads of the ring buffer. The kernel does not wake up the thread for each
 /// record. The buffer can hold the records of one interval at 100,000 connections per second.

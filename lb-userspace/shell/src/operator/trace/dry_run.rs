@@ -14,7 +14,7 @@ use lb_common::tables::verdict::{PacketAction, Reason, Verdict};
 use lb_common::wire::addr::Port;
 use lb_kernel::tables::{Family, socket_address};
 
-use crate::proxy::Policy;
+use lb_proxy::Policy;
 
 /// Number of SYNs to try if the result can vary, because the client's port is not given or the
 /// algorithm is random.

@@ -28,7 +28,7 @@ use tokio::runtime::Handle;
 
 use crate::operator::admin::QueryError;
 use crate::operator::agent_view::AgentView;
-use crate::proxy::ProxyReader;
+use lb_proxy::ProxyReader;
 
 /// Runs the kernel's trace programs. They are loaded for the first request, and stay loaded.
 pub(crate) struct Tracer {

@@ -17,7 +17,7 @@ const ACKNOWLEDGMENT_INTERVAL_US: u64 = 10_000;
 const SLOW_READER_INTERVAL_US: u64 = 1_000_000;
 
 /// The two sockets, and the bytes between them.
-pub(in crate::proxy) trait Wire {
+pub(crate) trait Wire {
     fn now_us(&self) -> u64;
     /// Returns true if the connections of the target were reset.
     fn is_stale(&self) -> bool;
@@ -35,12 +35,12 @@ pub(in crate::proxy) trait Wire {
 
 /// The state of both directions.
 #[derive(Debug, Default)]
-pub(in crate::proxy) struct Relay {
+pub(crate) struct Relay {
     /// True if all bytes of this end were read.
     is_read: [bool; 2],
     /// True if this end has sent a FIN before any RST. A closed socket answers even a keepalive with a
     /// RST, which must not cut its stream.
-    pub(in crate::proxy) is_complete: [bool; 2],
+    pub(crate) is_complete: [bool; 2],
     /// The first end whose FIN was forwarded.
     first_closed: Option<End>,
     /// The end that has reset the connection, and the deadline for its last bytes.
@@ -61,24 +61,24 @@ enum Stop {
 
 impl Relay {
     /// Returns true after the first FIN or RST.
-    pub(in crate::proxy) fn is_closing(&self) -> bool {
+    pub(crate) fn is_closing(&self) -> bool {
         self.is_read.contains(&true) || self.reset.is_some()
     }
 
     /// Returns the result if an end has reset the connection, and only its last bytes remain.
-    pub(in crate::proxy) fn reset_by(&self) -> Option<EndKind> {
+    pub(crate) fn reset_by(&self) -> Option<EndKind> {
         self.reset
             .map(|(end, _)| [EndKind::ClientReset, EndKind::ServerReset][end])
     }
 
     /// Returns true if an end has reset the connection in the middle of its stream.
-    pub(in crate::proxy) fn is_aborted(&self) -> bool {
+    pub(crate) fn is_aborted(&self) -> bool {
         self.reset.is_some_and(|(end, _)| !self.is_complete[end])
     }
 
     /// Does all that the sockets allow. The caller closes them when there is a result, which also sends
     /// the second FIN.
-    pub(in crate::proxy) fn advance(
+    pub(crate) fn advance(
         &mut self,
         ends: &mut [Readiness; 2],
         wire: &mut impl Wire,

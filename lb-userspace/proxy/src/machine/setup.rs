@@ -28,7 +28,7 @@ const EXAMINATION_US: u64 = 500_000;
 /// No event says that another connection has freed its memory, so this is tested at this interval.
 const MEMORY_INTERVAL_US: u64 = 10_000;
 /// So many bytes of a waiting client are read. Further ones stay in the socket.
-pub(in crate::proxy) const READ_AHEAD: usize = 16 << 10;
+pub(crate) const READ_AHEAD: usize = 16 << 10;
 
 /// More than Linux keeps in the two sockets of a connection by default. A client that sends this much
 /// is still writing.
@@ -36,15 +36,15 @@ const BUFFERED_MAX: usize = 8 << 20;
 
 /// A server that the policy has selected.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::proxy) struct Choice {
-    pub(in crate::proxy) target: TargetId,
+pub(crate) struct Choice {
+    pub(crate) target: TargetId,
     /// How many other servers the connection may try.
-    pub(in crate::proxy) retries: u32,
-    pub(in crate::proxy) has_queue: bool,
+    pub(crate) retries: u32,
+    pub(crate) has_queue: bool,
 }
 
 /// The client's socket, the policy, the queue and the servers.
-pub(in crate::proxy) trait Surroundings {
+pub(crate) trait Surroundings {
     fn now_us(&self) -> u64;
     /// Appends the client's next bytes to those for the server.
     fn read_ahead(&mut self) -> Result<Read, Failure>;
@@ -97,7 +97,7 @@ enum Stage {
 
 /// The state of a connection without a server.
 #[derive(Debug)]
-pub(in crate::proxy) struct Setup {
+pub(crate) struct Setup {
     stage: Stage,
     tried: TriedServers,
     accepted_us: u64,
@@ -105,7 +105,7 @@ pub(in crate::proxy) struct Setup {
     /// does not make a FIN late.
     since_us: Option<u64>,
     /// True if the client's FIN came early enough to be the end of its request.
-    pub(in crate::proxy) is_half_closed: bool,
+    pub(crate) is_half_closed: bool,
 }
 
 /// The next stage, or when to look at the present one again.
@@ -117,7 +117,7 @@ const fn fail(reason: Reason) -> Next {
 
 impl Setup {
     /// `has_waited` is true for a connection that has counted against its client's rate limit.
-    pub(in crate::proxy) fn new(accepted_us: u64, needs_header: bool, has_waited: bool) -> Self {
+    pub(crate) fn new(accepted_us: u64, needs_header: bool, has_waited: bool) -> Self {
         Self {
             stage: if needs_header {
                 Stage::Header
@@ -136,7 +136,7 @@ impl Setup {
     }
 
     /// Does all that is possible now. After success, the server's socket is connected.
-    pub(in crate::proxy) fn advance(
+    pub(crate) fn advance(
         &mut self,
         ends: &mut [Readiness; 2],
         world: &mut impl Surroundings,
