@@ -1,5 +1,9 @@
 //! The command line of `lb`. The agent is in [`lb_shell`].
-//!
-//! These are two crates, so that only the agent needs the time of a full optimization.
 
 pub mod cli;
+
+/// What `main.rs` needs to embed the manual. The packages link that file with this crate only.
+pub mod manual {
+    pub use lb_manual::pages;
+    pub use lb_shell::operator::web::manual::install;
+}

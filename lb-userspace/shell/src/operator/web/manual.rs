@@ -1,6 +1,8 @@
 //! `/manual/`: the manual of this release. It is part of the program, so it needs no internet
 //! access.
 
+use std::sync::OnceLock;
+
 use axum::Router;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
@@ -12,8 +14,25 @@ use super::AppState;
 use super::page::CONTENT_SECURITY_POLICY;
 use crate::operator::admin::routes::ApiError;
 
-/// The path of each page in the repository, and its text: see `build.rs`.
-static PAGES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/manual.rs"));
+/// The path of each page in the repository, and its text.
+type Pages = &'static [(&'static str, &'static str)];
+
+static PAGES: OnceLock<Pages> = OnceLock::new();
+
+/// Sets the pages of this process; no-op if it has pages. The program embeds them, so that a change
+/// of a page does not compile this crate again.
+pub fn install(pages: Pages) {
+    let _ = PAGES.set(pages);
+}
+
+fn pages() -> Pages {
+    PAGES.get().copied().unwrap_or_default()
+}
+
+#[cfg(test)]
+pub(super) fn install_for_tests() {
+    install(lb_manual::pages!());
+}
 
 /// Returns the routes of the manual.
 pub(super) fn routes() -> Router<AppState> {
@@ -21,7 +40,7 @@ pub(super) fn routes() -> Router<AppState> {
 }
 
 async fn page(Path(name): Path<String>) -> Result<Response, ApiError> {
-    let found = PAGES.iter().find(|(path, _)| name_of(path) == name);
+    let found = pages().iter().find(|(path, _)| name_of(path) == name);
     let (path, text) = found.ok_or_else(|| {
         let reason = "the manual has no such page; it begins at /manual/README.md".to_owned();
         ApiError(StatusCode::NOT_FOUND, reason)
@@ -106,7 +125,7 @@ fn url_of_link(path: &str, link: &str) -> Option<String> {
         }
     }
     let target = parts.join("/");
-    let is_page = PAGES.iter().any(|(known, _)| *known == target);
+    let is_page = pages().iter().any(|(known, _)| *known == target);
     is_page.then(|| format!("{}{}{fragment}", url_of_manual(path), name_of(&target)))
 }
 
@@ -128,12 +147,13 @@ mod tests {
 
     #[test]
     fn the_manual_is_complete() {
+        install_for_tests();
         for folder in ["", "start/", "guides/", "reference/", "design/"] {
             let files = fs::read_dir(format!("../../docs/{folder}")).unwrap();
             let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
             let names: BTreeSet<String> = names.filter(|name| name.ends_with(".md")).collect();
             let prefix = format!("docs/{folder}");
-            let known = PAGES
+            let known = pages()
                 .iter()
                 .filter_map(|(path, _)| path.strip_prefix(&prefix));
             let known = known.filter(|name| !name.contains('/')).map(str::to_owned);
@@ -143,7 +163,8 @@ mod tests {
 
     #[test]
     fn all_links_lead_to_a_heading() {
-        let pages = PAGES
+        install_for_tests();
+        let pages = pages()
             .iter()
             .map(|(path, text)| (name_of(path), to_html(path, text)));
         let pages: BTreeMap<&str, String> = pages.collect();
@@ -169,6 +190,7 @@ mod tests {
 
     #[test]
     fn links_are_relative_to_the_url_of_the_page() {
+        install_for_tests();
         let url = |link| url_of_link("docs/guides/checks.md", link);
         assert_eq!(
             url("../reference/cli.md#log").unwrap(),
@@ -185,6 +207,7 @@ mod tests {
 
     #[test]
     fn the_status_page_links_to_current_pages() {
+        install_for_tests();
         let links = include_str!("page/index.html").split("href=\"manual/");
         let names: Vec<&str> = links
             .skip(1)
@@ -192,7 +215,7 @@ mod tests {
             .collect();
         assert!(!names.is_empty());
         for name in names {
-            let exists = PAGES.iter().any(|(path, _)| name_of(path) == name);
+            let exists = pages().iter().any(|(path, _)| name_of(path) == name);
             assert!(exists, "{name}");
         }
     }

@@ -17,7 +17,7 @@ mod access;
 mod clients;
 mod listener;
 mod live;
-mod manual;
+pub mod manual;
 pub mod metrics;
 mod page;
 mod response_cache;

@@ -41,6 +41,7 @@ async fn open_port(
         .await
         .unwrap();
     set_limits(&mut listener.limits);
+    manual::install_for_tests();
     let queries = scripted_agent();
     let state = AppState::new(queries, History::default());
     let routes = routes::router(state, listener.access());
