@@ -131,7 +131,7 @@ fn add_programs(host: &Workspace, root: &Path) -> Result<()> {
     let programs = root.join("usr/bin");
     fs::copy(tests, programs.join("it"))?;
     for name in ["lab", "raft-node"] {
-        fs::copy(workspace.binary(Profile::Dev, name), programs.join(name))?;
+        fs::copy(workspace.binary(Profile::Test, name), programs.join(name))?;
     }
     let boot = Binaries {
         only: &["boot"],
@@ -151,7 +151,7 @@ impl Machine {
             self.page_kib,
             TESTS.join(" ")
         );
-        let mut boot = Command::new(host.binary(Profile::Dev, "boot"));
+        let mut boot = Command::new(host.binary(Profile::Test, "boot"));
         boot.args(["--arm64", self.processor, "--root"]).arg(root);
         boot.arg(kernel).args(["/busybox/sh", "-c", &script]);
         // A test that was renamed would not run, and the others would pass.

@@ -2,7 +2,7 @@
 //! `lb-object`.
 
 pub mod artifacts;
-pub mod optimized;
+pub mod installed;
 
 use std::process::{Command, Stdio};
 
@@ -23,8 +23,10 @@ pub struct Options {
 /// Build profile of a binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
-    /// Cargo's `dev` profile, which compiles much faster. Used by the lab and the tests.
+    /// The quick build, for `cargo xtask run`: only the paths of packets and bytes are optimized.
     Dev,
+    /// Has all assertions, and shares its dependencies and its directory with [`Self::Dev`].
+    Test,
     /// Fully optimized, for the packages and the benchmarks.
     Release,
 }
@@ -33,8 +35,17 @@ impl Profile {
     /// Returns the name of cargo's output directory.
     pub fn directory_name(self) -> &'static str {
         match self {
-            Self::Dev => "debug",
+            Self::Dev | Self::Test => "debug",
             Self::Release => "release",
+        }
+    }
+
+    /// Returns the argument that selects this profile in cargo.
+    pub fn argument(self) -> &'static str {
+        match self {
+            Self::Dev => "--profile=dev",
+            Self::Test => "--profile=test",
+            Self::Release => "--profile=release",
         }
     }
 }
@@ -84,18 +95,32 @@ impl<'a> Binaries<'a> {
 
     /// Selects the unoptimized `lb` that the tests use.
     pub fn lb_for_tests() -> Self {
-        Self {
-            only: &["lb"],
-            extra_args: &WHOLE_WORKSPACE,
-            ..Self::new(Profile::Dev, &[])
+        Self::lb(Profile::Test)
+    }
+
+    /// Selects the binaries of the lab.
+    pub fn lab(profile: Profile) -> Self {
+        let only = &["lb", "raft-node", "lab"];
+        match profile {
+            // The tests reuse the dependencies.
+            Profile::Dev | Profile::Test => Self {
+                only,
+                extra_args: &WHOLE_WORKSPACE,
+                ..Self::new(profile, &[])
+            },
+            // The packages of `cargo xtask build`, so that both commands share all crates.
+            Profile::Release => Self {
+                only,
+                ..Self::new(profile, &LAB_PACKAGES)
+            },
         }
     }
 
-    /// Selects the unoptimized binaries of the lab. The tests reuse this build.
-    pub fn lab() -> Self {
+    /// Selects only `lb` from [`Self::lab`].
+    pub fn lb(profile: Profile) -> Self {
         Self {
-            only: &["lb", "raft-node", "lab"],
-            ..Self::lb_for_tests()
+            only: &["lb"],
+            ..Self::lab(profile)
         }
     }
 
@@ -127,9 +152,7 @@ impl<'a> Binaries<'a> {
         };
         cargo.args(self.extra_args);
         cargo.args(self.packages.iter().flat_map(|package| ["-p", package]));
-        if self.profile == Profile::Release {
-            cargo.arg("--release");
-        }
+        cargo.arg(self.profile.argument());
         cargo
     }
 }
@@ -160,6 +183,29 @@ mod tests {
         let text = output_of(&mut cargo).expect("cargo tree works");
         let lines = text.lines().map(|line| line.trim_end_matches(" (*)"));
         lines.map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn each_build_has_the_assertions_of_its_purpose() {
+        for (profile, has_assertions) in [(Profile::Dev, false), (Profile::Test, true)] {
+            let mut cargo = Binaries::lb(profile).command(&Workspace::locate().unwrap());
+            // This only prints what cargo would compile.
+            cargo.args(["-Zunstable-options", "--unit-graph"]);
+            let graph = output_of(cargo.env("RUSTC_BOOTSTRAP", "1")).expect("cargo has a graph");
+            let graph: serde_json::Value = serde_json::from_str(&graph).unwrap();
+            let units = graph["units"].as_array().unwrap();
+            assert!(units.len() > 100, "{graph}");
+            for unit in units {
+                let name = unit["target"]["name"].as_str().unwrap();
+                // The tests only need the assertions of this workspace.
+                if has_assertions && !name.starts_with("lb") {
+                    continue;
+                }
+                for key in ["debug_assertions", "overflow_checks"] {
+                    assert_eq!(unit["profile"][key], has_assertions, "{key} of {name}");
+                }
+            }
+        }
     }
 
     #[test]

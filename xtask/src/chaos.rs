@@ -39,7 +39,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         layout,
         check,
     } = options;
-    let mut command = Command::new(workspace.binary(Profile::Dev, "chaos"));
+    let mut command = Command::new(workspace.binary(Profile::Test, "chaos"));
     let mut privileges = Privileges::Own;
     if let Some(file) = check {
         command.arg("--check").arg(file);
@@ -57,6 +57,6 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     }
     setup::install(setup::Purpose::Running)?;
     let packages = ["lb-userspace", "raft-node", "lb-tests"];
-    Binaries::new(Profile::Dev, &packages).build(workspace)?;
+    Binaries::new(Profile::Test, &packages).build(workspace)?;
     exec(&mut privileges.apply(command))
 }

@@ -89,7 +89,7 @@ pub fn run(workspace: &Workspace, options: &Options, tests: &Path) -> Result<()>
 }
 
 fn boot(workspace: &Workspace, kernel: &Path, tests: &Path) -> Result<Report> {
-    let mut command = Command::new(workspace.binary(Profile::Dev, "boot"));
+    let mut command = Command::new(workspace.binary(Profile::Test, "boot"));
     command.arg(kernel).arg(tests).args(TESTS);
     command.args(["--test-threads=1", "--show-output"]);
     let mut report = Report::default();

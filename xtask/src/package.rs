@@ -90,7 +90,7 @@ pub fn build_rpms_for_tests(workspace: &Workspace) -> Result<()> {
     }
     step("building two RPMs", || {
         let directory = workspace.output_directory("package");
-        let rpm = Rpm::from_debian(workspace, &debian_package_path(workspace), Profile::Dev)?;
+        let rpm = Rpm::from_debian(workspace, &debian_package_path(workspace), Profile::Test)?;
         rpm.write(RPM_RELEASE, &directory)?;
         let configuration = rpm.file("etc/lb/lb.toml");
         let text = fs::read_to_string(&configuration)? + "# The next release.\n";
@@ -117,7 +117,7 @@ pub fn make_debian_package(
         // The linker has stripped the binary, and `strip` knows only its own architecture.
         cargo.args(["--quiet", "-p", "lb-userspace", "--no-build", "--no-strip"]);
         cargo.args(["--compress-system", "--output"]).arg(&package);
-        if source.profile == Profile::Dev {
+        if source.profile == Profile::Test {
             cargo.arg("--fast");
         }
         cargo.env("PATH", search_path_variable());
@@ -162,7 +162,7 @@ fn write_pages(host: &Workspace, workspace: &Workspace) -> Result<()> {
     } else {
         // This machine cannot run the binary of the package.
         Binaries::lb_for_tests().build(host)?;
-        host.binary(Profile::Dev, "lb")
+        host.binary(Profile::Test, "lb")
     };
     let pages = workspace.output_directory("package").join("share");
     run_command(Command::new(lb).arg("pages").arg(&pages))?;

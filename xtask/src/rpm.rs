@@ -73,7 +73,7 @@ impl<'a> Rpm<'a> {
         let architecture = self.workspace.architecture().linux_name();
         let name = format!("lb-{VERSION}-{release}.{architecture}.rpm");
         let compression = match self.profile {
-            Profile::Dev => "w1.gzdio",
+            Profile::Dev | Profile::Test => "w1.gzdio",
             Profile::Release => "w6.xzdio",
         };
         let text = |path: &Path| path.display().to_string();

@@ -9,7 +9,7 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use lb_toolchain::{output_of, which};
 
-use crate::build::{Binaries, Profile, optimized};
+use crate::build::{Binaries, Profile, installed};
 use crate::consent;
 use crate::privileges::{Need, Privileges};
 use crate::setup::{self, Purpose};
@@ -31,6 +31,10 @@ pub struct Options {
     /// Configuration file of `lb`, instead of a URL
     #[arg(long, group = "cluster", value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Optimize everything, for large configurations and for less memory. This build takes several
+    /// times as long [default: only the kernel program and the proxy are optimized]
+    #[arg(long)]
+    release: bool,
     /// Further options for `lb run`
     #[arg(last = true, requires = "cluster")]
     lb_options: Vec<OsString>,
@@ -42,8 +46,11 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         return run_on_host(workspace, options);
     }
     let privileges = get_privileges(Need::Lab, "the demo runs on loopback, with lb as a proxy");
-    Binaries::lab().build(&setup::prepare(workspace, privileges, Purpose::Running)?)?;
-    let mut lab = Command::new(workspace.binary(Profile::Dev, "lab"));
+    let profile = options.profile();
+    let workspace = &setup::prepare(workspace, privileges, Purpose::Running)?;
+    announce(profile);
+    Binaries::lab(profile).build(workspace)?;
+    let mut lab = Command::new(workspace.binary(profile, "lab"));
     lab.arg(if options.tour { "tour" } else { "up" });
     exec(&mut privileges.unwrap_or(Privileges::Own).apply(lab))
 }
@@ -56,7 +63,8 @@ fn run_on_host(workspace: &Workspace, options: &Options) -> Result<()> {
     );
     let may_start =
         privileges.is_none() || options.link_question().is_none_or(|it| consent::ask(&it));
-    let program = optimized::build(&setup::prepare(workspace, privileges, Purpose::Building)?)?;
+    let workspace = &setup::prepare(workspace, privileges, Purpose::Building)?;
+    let program = provide_lb(workspace, options.profile())?;
     let privileges = privileges.unwrap_or(Privileges::Own);
     let typed = format!("{}{}", privileges.prefix(), program.display());
     if !may_start {
@@ -71,6 +79,43 @@ fn run_on_host(workspace: &Workspace, options: &Options) -> Result<()> {
     exec(&mut privileges.apply(lb))
 }
 
+/// Returns the path of `target/release/lb`, which is the build of `profile` or a better one.
+fn provide_lb(workspace: &Workspace, profile: Profile) -> Result<PathBuf> {
+    let program = installed::path(workspace);
+    if profile == Profile::Release {
+        announce(profile);
+        Binaries::lb(profile).build(workspace)?;
+        return Ok(program);
+    }
+    match installed::inspect(workspace) {
+        installed::State::Optimized => {
+            eprintln!("xtask: optimized build: {} is up to date", program.display());
+            return Ok(program);
+        }
+        installed::State::Outdated => eprintln!(
+            "xtask: the optimized {} is out of date, and is replaced; --release updates it",
+            program.display()
+        ),
+        installed::State::NotOptimized => {}
+    }
+    announce(profile);
+    Binaries::lb(profile).build(workspace)?;
+    installed::copy_quick_build(workspace)?;
+    Ok(program)
+}
+
+/// Prints which build runs, and when the other one is better.
+fn announce(profile: Profile) {
+    if profile == Profile::Release {
+        eprintln!("xtask: optimized build; for a few clusters, the quick one without --release is enough");
+    } else {
+        eprintln!(
+            "xtask: quick build: only the kernel program and the proxy are optimized; for dozens of \
+             clusters, or to use less memory, add --release"
+        );
+    }
+}
+
 /// Prints the `consequence` if there are no privileges.
 fn get_privileges(need: Need, consequence: &str) -> Option<Privileges> {
     let report = |why: &anyhow::Error| eprintln!("xtask: {why}\nxtask: {consequence}");
@@ -78,6 +123,14 @@ fn get_privileges(need: Need, consequence: &str) -> Option<Privileges> {
 }
 
 impl Options {
+    fn profile(&self) -> Profile {
+        if self.release {
+            Profile::Release
+        } else {
+            Profile::Dev
+        }
+    }
+
     /// Finds typing errors before the build, which takes minutes.
     fn check(&self) -> Result<()> {
         // With sudo, `lb` may be able to read a directory that the user cannot.
@@ -132,9 +185,12 @@ impl Options {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use clap::FromArgMatches as _;
 
     use super::*;
+    use crate::build::LAB_PACKAGES;
 
     fn parse(line: &str) -> Result<Options> {
         let command = Options::augment_args(clap::Command::new("run").no_binary_name(true));
@@ -156,6 +212,48 @@ mod tests {
         }
         for line in ["--config /no/such/file", "n1:8081"] {
             assert!(parse(line).unwrap().check().is_err(), "{line}");
+        }
+    }
+
+    /// Writes a workspace with the packages of the lab. Its `lb` prints its `opt-level`.
+    fn write_workspace(root: &Path) -> Workspace {
+        let write = |path: &str, text: &str| {
+            fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+            fs::write(root.join(path), text).unwrap();
+        };
+        let members = [&LAB_PACKAGES[..], &["lb-ebpf"]].concat();
+        write("Cargo.toml", &format!("[workspace]\nresolver = '3'\nmembers = {members:?}"));
+        for name in members {
+            let manifest = format!("[package]\nname = '{name}'\nedition = '2024'");
+            write(&format!("{name}/Cargo.toml"), &manifest);
+            write(&format!("{name}/src/lib.rs"), "");
+        }
+        let script = r#"fn main() {
+            println!("cargo::rustc-env=LEVEL={}", std::env::var("OPT_LEVEL").unwrap());
+            println!("cargo::rerun-if-changed=../lb-ebpf/src");
+        }"#;
+        write("lb-userspace/build.rs", script);
+        write("lb-userspace/src/bin/lb.rs", r#"fn main() { print!(env!("LEVEL")) }"#);
+        Workspace::at(root.to_owned())
+    }
+
+    #[test]
+    fn an_optimized_lb_is_used_as_long_as_it_is_up_to_date() {
+        let root = tempfile::Builder::new().prefix("a space").tempdir().unwrap();
+        let workspace = write_workspace(root.path());
+        let level = |profile| {
+            let program = provide_lb(&workspace, profile).unwrap();
+            assert_eq!(program, root.path().join("target/release/lb"));
+            output_of(&mut Command::new(program)).unwrap()
+        };
+        assert_eq!(level(Profile::Dev), "0");
+        for source in ["lb-userspace/src/lib.rs", "lb-ebpf/src/lib.rs"] {
+            assert_eq!(level(Profile::Release), "3");
+            assert_eq!(level(Profile::Dev), "3");
+            fs::write(workspace.source(source), "// changed").unwrap();
+            assert_eq!(level(Profile::Dev), "0", "{source}");
+            // The copy is newer than all sources, but it is not optimized.
+            assert_eq!(installed::inspect(&workspace), installed::State::NotOptimized);
         }
     }
 

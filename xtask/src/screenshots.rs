@@ -31,12 +31,12 @@ pub fn take(workspace: &Workspace) -> Result<()> {
         setup::Manager::Apt.install(&missing)?;
     }
     let packages = ["lb-userspace", "raft-node", "lb-tests"];
-    Binaries::new(Profile::Dev, &packages).build(workspace)?;
+    Binaries::new(Profile::Test, &packages).build(workspace)?;
     // The page shows the host name, so set one in a new UTS namespace.
     let mut command = Command::new("unshare");
     let script = r#"hostname balancer-1 && exec "$0" "$@""#;
     command.args(["--uts", "sh", "-c", script]);
-    command.arg(workspace.binary(Profile::Dev, "screenshots"));
+    command.arg(workspace.binary(Profile::Test, "screenshots"));
     command.arg(workspace.source("docs/guides/page"));
     exec(&mut privileges.apply(command))
 }

@@ -14,10 +14,10 @@ use crate::workspace::Workspace;
 /// The simulator spends its time in these crates. Unlike a release build, this keeps the engine's
 /// assertions, and reuses the dependencies of the tests.
 const OPTIMIZED: [&str; 4] = [
-    "--config=profile.dev.package.lb-api.opt-level=2",
-    "--config=profile.dev.package.lb-config.opt-level=2",
-    "--config=profile.dev.package.lb-engine.opt-level=2",
-    "--config=profile.dev.package.lb-simulator.opt-level=2",
+    "--config=profile.test.package.lb-api.opt-level=2",
+    "--config=profile.test.package.lb-config.opt-level=2",
+    "--config=profile.test.package.lb-engine.opt-level=2",
+    "--config=profile.test.package.lb-simulator.opt-level=2",
 ];
 
 #[derive(Args)]
@@ -61,10 +61,10 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let binaries = Binaries {
         only: &["simulate"],
         extra_args: &[&WHOLE_WORKSPACE[..], &OPTIMIZED].concat(),
-        ..Binaries::new(Profile::Dev, &[])
+        ..Binaries::new(Profile::Test, &[])
     };
     binaries.build(workspace)?;
-    let mut command = Command::new(workspace.binary(Profile::Dev, "simulate"));
+    let mut command = Command::new(workspace.binary(Profile::Test, "simulate"));
     command.args(options.seed.map(|seed| format!("--seed={seed}")));
     command.args(options.duration.map(|time| format!("--for={time}")));
     command.args(

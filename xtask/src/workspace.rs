@@ -71,6 +71,11 @@ impl Workspace {
         }
     }
 
+    /// Returns true if this workspace builds without the kernel program.
+    pub fn is_proxy_only(&self) -> bool {
+        self.is_proxy_only
+    }
+
     /// Returns the workspace that builds for `architecture`. Installs a cross-compiler if this is
     /// not the architecture of this machine.
     pub fn for_architecture(&self, architecture: Architecture) -> Result<Self> {

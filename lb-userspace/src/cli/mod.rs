@@ -54,6 +54,7 @@ use client::RequestError;
 pub use error::Failure;
 use lb_api::{ErrorResponse, ReloadResponse, path};
 use lb_host::process::log;
+use lb_shell::agent::build::Build;
 use run_dir::default_socket;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -178,7 +179,7 @@ enum Command {
     /// Prints the configuration without secrets, the state of the agent, its log, and the network
     /// settings of this host. Also works if no agent is running.
     Report(report::Arguments),
-    /// Print the version
+    /// Print the version, and on standard error the kind of build
     Version,
     /// Write man pages and shell completions
     Pages(pages::Arguments),
@@ -215,6 +216,13 @@ struct ConfigFile {
 fn print_json(value: &impl Serialize, out: &mut dyn Write) -> io::Result<()> {
     serde_json::to_writer(&mut *out, value).map_err(io::Error::other)?;
     writeln!(out)
+}
+
+fn print_version(out: &mut dyn Write) -> io::Result<()> {
+    writeln!(out, "lb {}", env!("CARGO_PKG_VERSION"))?;
+    out.flush()?;
+    // Scripts take all of standard output as the version.
+    writeln!(io::stderr(), "{}", Build::CURRENT.describe())
 }
 
 impl Arguments {
@@ -258,7 +266,7 @@ impl Arguments {
             Command::Trace(arguments) => trace::execute(&arguments, out),
             Command::Top(arguments) => top::execute(&arguments),
             Command::Report(arguments) => report::execute(&arguments, out),
-            Command::Version => Ok(writeln!(out, "lb {}", env!("CARGO_PKG_VERSION"))?),
+            Command::Version => Ok(print_version(out)?),
             Command::Pages(arguments) => pages::execute(&arguments),
         }
     }

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::selection::Selection;
 use super::suite::Suite;
-use crate::build::{WHOLE_WORKSPACE, cargo_messages};
+use crate::build::{Profile, WHOLE_WORKSPACE, cargo_messages};
 use crate::workspace::Workspace;
 
 /// The test binary with the tests that need root and the lab.
@@ -22,13 +22,13 @@ const PROGRAMS_VARIABLE: &str = "LB_BIN_DIR";
 /// The test binary with the long simulations.
 const SIMULATIONS: &str = "simulator/simulations";
 /// Compiles [`SIMULATIONS`] again, which saves more time than it takes. In `Cargo.toml`, these settings
-/// would slow down the build of the tour and of the engine's own tests.
+/// would slow down the build of the quick tests.
 const OPTIMIZED_SIMULATIONS: [&str; 5] = [
     "--test=simulations",
-    "--config=profile.dev.package.lb-engine.opt-level=1",
-    "--config=profile.dev.package.lb-engine.codegen-units=1",
-    "--config=profile.dev.package.lb-simulator.opt-level=1",
-    "--config=profile.dev.package.lb-simulator.codegen-units=1",
+    "--config=profile.test.package.lb-engine.opt-level=1",
+    "--config=profile.test.package.lb-engine.codegen-units=1",
+    "--config=profile.test.package.lb-simulator.opt-level=1",
+    "--config=profile.test.package.lb-simulator.codegen-units=1",
 ];
 
 /// A compiled test binary.
@@ -79,6 +79,7 @@ impl Binary {
     /// Compiles the targets that these arguments of cargo select, and returns cargo's messages.
     pub fn compile_targets(workspace: &Workspace, targets: &[&str]) -> Result<String> {
         let mut cargo = workspace.cargo("build");
+        cargo.arg(Profile::Test.argument());
         cargo.args(WHOLE_WORKSPACE).args(targets);
         cargo_messages(&mut cargo, "the tests do not compile")
     }

@@ -178,7 +178,7 @@ pub struct Guard(Child);
 
 impl Guard {
     pub fn start(workspace: &Workspace) -> Result<Self> {
-        let mut command = Command::new(workspace.binary(Profile::Dev, "lab"));
+        let mut command = Command::new(workspace.binary(Profile::Test, "lab"));
         command.args(["guard", &process::id().to_string()]);
         // The guard gets its own process group, so that Ctrl-C does not end it.
         command.process_group(0).stdin(Stdio::piped());

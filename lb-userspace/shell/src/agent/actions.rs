@@ -85,6 +85,7 @@ impl MainLoop {
         });
         self.probes.start_missing(self.engine.config());
         self.paths.configure(self.engine.config());
+        self.size_warning.update(self.engine.config());
     }
 
     fn answer(&mut self, waiter: Waiter, result: Result<Response, RequestError>) {

@@ -6,9 +6,11 @@
 //! `queries` and `replies` answer the admin API, and `peers` the other balancers.
 //! `config_reader` reads the file for a reload, also for the `config_watcher`.
 //! `sweeps` reports how full the tables are, and `unanswered` detects that no server answers.
+//! `build` knows how this program was compiled.
 //! `detach` removes a data path that has no running agent.
 
 mod actions;
+pub mod build;
 pub mod config_reader;
 mod config_watcher;
 pub mod container;

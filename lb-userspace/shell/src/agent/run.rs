@@ -30,6 +30,7 @@ use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::MissedTickBehavior;
 use tracing::{error, info, warn};
 
+use crate::agent::build::SizeWarning;
 use crate::agent::config_reader::ConfigReader;
 use crate::agent::config_watcher::ConfigWatcher;
 use crate::agent::data_paths::{DataPaths, PathRequest};
@@ -154,6 +155,7 @@ pub(super) struct MainLoop {
     pub(super) loop_delay: Duration,
     /// When free memory is next returned to the operating system.
     pub(super) release_memory_at: Option<Instant>,
+    pub(super) size_warning: SizeWarning,
     pub(super) supervisor: Supervisor,
     pub(super) history: History,
     pub(super) nics: NicUpdates,

@@ -198,6 +198,7 @@ async fn activate(
         resources: Arc::new(resources),
         loop_delay: Duration::ZERO,
         release_memory_at: Some(Instant::now() + SETTLING_TIME),
+        size_warning: Default::default(),
         supervisor: Supervisor::find(Instant::now()),
         history,
         nics,
@@ -213,6 +214,7 @@ async fn activate(
     }
     main_loop.paths.log_start();
     reports::log_listeners(&config);
+    main_loop.size_warning.update(main_loop.engine.config());
     main_loop.web_server.configure(&config.web);
     main_loop
         .haproxy_socket
