@@ -89,7 +89,10 @@ fn provide_lb(workspace: &Workspace, profile: Profile) -> Result<PathBuf> {
     }
     match installed::inspect(workspace) {
         installed::State::Optimized => {
-            eprintln!("xtask: optimized build: {} is up to date", program.display());
+            eprintln!(
+                "xtask: optimized build: {} is up to date",
+                program.display()
+            );
             return Ok(program);
         }
         installed::State::Outdated => eprintln!(
@@ -107,7 +110,9 @@ fn provide_lb(workspace: &Workspace, profile: Profile) -> Result<PathBuf> {
 /// Prints which build runs, and when the other one is better.
 fn announce(profile: Profile) {
     if profile == Profile::Release {
-        eprintln!("xtask: optimized build; for a few clusters, the quick one without --release is enough");
+        eprintln!(
+            "xtask: optimized build; for a few clusters, the quick one without --release is enough"
+        );
     } else {
         eprintln!(
             "xtask: quick build: only the kernel program and the proxy are optimized; for dozens of \
@@ -222,7 +227,10 @@ mod tests {
             fs::write(root.join(path), text).unwrap();
         };
         let members = [&LAB_PACKAGES[..], &["lb-ebpf"]].concat();
-        write("Cargo.toml", &format!("[workspace]\nresolver = '3'\nmembers = {members:?}"));
+        write(
+            "Cargo.toml",
+            &format!("[workspace]\nresolver = '3'\nmembers = {members:?}"),
+        );
         for name in members {
             let manifest = format!("[package]\nname = '{name}'\nedition = '2024'");
             write(&format!("{name}/Cargo.toml"), &manifest);
@@ -233,13 +241,19 @@ mod tests {
             println!("cargo::rerun-if-changed=../lb-ebpf/src");
         }"#;
         write("lb-userspace/build.rs", script);
-        write("lb-userspace/src/bin/lb.rs", r#"fn main() { print!(env!("LEVEL")) }"#);
+        write(
+            "lb-userspace/src/bin/lb.rs",
+            r#"fn main() { print!(env!("LEVEL")) }"#,
+        );
         Workspace::at(root.to_owned())
     }
 
     #[test]
     fn an_optimized_lb_is_used_as_long_as_it_is_up_to_date() {
-        let root = tempfile::Builder::new().prefix("a space").tempdir().unwrap();
+        let root = tempfile::Builder::new()
+            .prefix("a space")
+            .tempdir()
+            .unwrap();
         let workspace = write_workspace(root.path());
         let level = |profile| {
             let program = provide_lb(&workspace, profile).unwrap();
@@ -253,7 +267,10 @@ mod tests {
             fs::write(workspace.source(source), "// changed").unwrap();
             assert_eq!(level(Profile::Dev), "0", "{source}");
             // The copy is newer than all sources, but it is not optimized.
-            assert_eq!(installed::inspect(&workspace), installed::State::NotOptimized);
+            assert_eq!(
+                installed::inspect(&workspace),
+                installed::State::NotOptimized
+            );
         }
     }
 

@@ -161,7 +161,9 @@ fn select_jobs<'a>(binaries: &'a [Binary], selection: &Selection) -> Result<Vec<
 /// test, the password could expire during the run.
 fn run_through_sudo(workspace: &Workspace, jobs: &[Job<'_>], messages: &str) -> Result<()> {
     thread::scope(|scope| Preparation::start(scope, workspace, jobs)?.wait_for(Stage::Built))?;
-    let file = workspace.program_directory(Profile::Test).join("tests.json");
+    let file = workspace
+        .program_directory(Profile::Test)
+        .join("tests.json");
     fs::write(&file, messages)?;
     // Not `current_exe`: the build of the tests may have replaced that file.
     let mut xtask = Command::new(workspace.binary(Profile::Test, "xtask"));

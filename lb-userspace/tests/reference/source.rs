@@ -88,7 +88,15 @@ impl<'ast> Visit<'ast> for LogKeys {
 /// Returns the keys of the agent's log.
 pub fn log_keys() -> String {
     let mut keys = LogKeys::default();
-    let folders = ["src", "shell/src", "host/src", "kernel/src", "proxy/src", "checks/src"].map(parse_folder);
+    let folders = [
+        "src",
+        "shell/src",
+        "host/src",
+        "kernel/src",
+        "proxy/src",
+        "checks/src",
+    ]
+    .map(parse_folder);
     folders
         .iter()
         .flatten()

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::{env, fs};
 
 use lb_tests::containers::{Enclosure, Image, MachineState, TIMEOUT, has_programs};
-use lb_tests::lab::{address, clean_up};
+use lb_tests::lab::{address, clean_up, environment};
 use lb_tests::privileged;
 use lb_tests::wait::{pause, wait_until};
 
@@ -61,6 +61,7 @@ fn containers_run_without_access_to_the_machine() {
     enclosure.run("docker run -d -p 80:80 curl:local httpd -f -h /etc");
     let url = format!("http://{}/passwd", address::BALANCER);
     let mut curl = Command::new("bash");
+    environment::isolate(&mut curl);
     curl.args(["-c", &format!("exec 3<> /dev/tcp/{}/80", address::BALANCER)]);
     assert!(wait_until(TIMEOUT, || gateway
         .enter(|| curl.status().unwrap().success())));

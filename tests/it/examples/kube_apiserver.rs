@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use lb_tests::lab::environment;
 use lb_tests::privileged;
 use serde_json::Value;
 
@@ -16,6 +17,7 @@ const EXAMPLE: &str = "kube-apiserver";
 
 fn connected_node(target: SocketAddr) -> Result<usize> {
     let mut curl = Command::new("curl");
+    environment::isolate(&mut curl);
     curl.args(["--silent", "--show-error", "--insecure", "--max-time", "3"]);
     let output = curl.arg(format!("https://{target}/version")).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);

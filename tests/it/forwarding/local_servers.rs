@@ -6,7 +6,7 @@ use lb_tests::balancer::{Balancer, Configuration, Hook, READ_SERVICE, ServerEntr
 use lb_tests::cluster::API_PORT;
 use lb_tests::fake::{FakeNode, ReportedRole, echo};
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{Lab, NIC};
+use lb_tests::lab::{Lab, NIC, ReversePathFilter};
 use lb_tests::privileged;
 use lb_tests::traffic::bulk;
 use lb_tests::wait::wait_until;
@@ -195,7 +195,8 @@ mod variants {
 
             // The host's route to the client now uses a new NIC, on which packets get nowhere. A strict
             // reverse path filter would drop the client's packets.
-            host.set_sysctl("ipv4/conf/all/rp_filter", "2").unwrap();
+            host.set_reverse_path_filter(ReversePathFilter::Loose)
+                .unwrap();
             for line in [
                 "link add other type veth peer name nowhere".to_owned(),
                 "link set nowhere up".to_owned(),

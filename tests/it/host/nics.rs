@@ -8,7 +8,7 @@ use lb_tests::balancer::{Hook, Status, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
 use lb_tests::http::Connection;
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{NIC, address, bpf};
+use lb_tests::lab::{NIC, ReversePathFilter, address, bpf};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 
@@ -127,7 +127,8 @@ fn frames_for_another_machine_are_ignored() {
         );
         ip(host, "link set vrrp1 up");
         // keepalived does this, too: the route to the client does not use this interface.
-        host.set_sysctl("ipv4/conf/all/rp_filter", "0").unwrap();
+        host.set_reverse_path_filter(ReversePathFilter::Off)
+            .unwrap();
         assert!(wait_until(WAIT_TIMEOUT, || !is_unanswered()));
 
         // The VRRP interface is removed, as when another balancer takes over the MAC address.

@@ -5,6 +5,7 @@ use std::fs::{self, Permissions};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::process::Command;
+use std::{env, thread};
 
 use lb_tests::balancer::unit::{self, USER};
 use lb_tests::balancer::{Balancer, Configuration};
@@ -44,6 +45,69 @@ fn the_agent_is_restricted_even_if_only_root_can_reach_its_program() {
     ] {
         assert!(status.contains(&line), "no {line} in {status}");
     }
+}
+
+#[test]
+fn the_agent_checks_its_invariants() {
+    privileged!();
+    let lab = Lab::new(&Spec::for_test(1)).unwrap();
+    let balancer = Balancer::start(&lab, &Configuration::for_nodes(&lab)).unwrap();
+    // The compiler only keeps the message of an assertion that the program checks.
+    let mut grep = Command::new("grep");
+    grep.args(["-q", "the plan changes slots after it has reset"]);
+    grep.arg(format!("/proc/{}/exe", balancer.pid().unwrap()));
+    let has_assertions = grep.status().unwrap().success();
+    assert!(has_assertions, "lb was not built with the profile `test`");
+}
+
+#[test]
+fn each_host_has_the_settings_of_a_stock_distribution() {
+    privileged!();
+    let lab = Lab::new(&Spec::for_test(1)).unwrap();
+    for host in [lab.client(), lab.balancer(), lab.node(1), lab.nat_client()] {
+        for (key, expected) in [
+            ("ipv4/conf/all/rp_filter", "0"),
+            ("ipv4/conf/eth0/rp_filter", "2"),
+            ("ipv4/conf/eth0/promote_secondaries", "1"),
+            ("ipv4/conf/eth0/forwarding", "0"),
+            ("ipv4/tcp_congestion_control", "reno"),
+            ("ipv6/conf/eth0/disable_ipv6", "0"),
+            ("ipv6/conf/eth0/use_tempaddr", "0"),
+        ] {
+            let value = host.enter(|| fs::read_to_string(format!("/proc/sys/net/{key}")));
+            assert_eq!(value.unwrap().trim(), expected, "{key} of {}", host.name());
+        }
+    }
+}
+
+#[test]
+fn programs_get_neither_the_proxy_nor_the_locale_of_the_user() {
+    const USERS: [(&str, &str); 3] = [
+        ("http_proxy", "http://proxy.invalid"),
+        ("HTTPS_PROXY", "http://proxy.invalid"),
+        ("LC_ALL", "POSIX"),
+    ];
+    privileged!();
+    // A process with threads cannot change its environment, so the test starts itself again.
+    if env::var("http_proxy").as_deref() != Ok(USERS[0].1) {
+        let name = thread::current().name().unwrap().to_owned();
+        let mut test = Command::new(env::current_exe().unwrap());
+        let output = test.args(["--exact", &name]).envs(USERS).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(text.contains("ok. 1 passed"), "{text}");
+        return;
+    }
+    let lab = Lab::new(&Spec::for_test(0)).unwrap();
+    let mut shell = Command::new("sh");
+    shell.args([
+        "-c",
+        "echo $http_proxy $HTTPS_PROXY $LC_ALL $LANG $no_proxy",
+    ]);
+    let log = lab.run_directory().join("sh.log");
+    shell.env("no_proxy", "own");
+    let mut shell = lab.client().spawn(shell, &log).unwrap();
+    assert!(wait_until(WAIT_TIMEOUT, || shell.exit_status().is_some()));
+    assert_eq!(shell.output(), "C.UTF-8 own\n");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use lb_tests::balancer::{Hook, POOL};
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{NIC, firewall};
+use lb_tests::lab::{NIC, ReversePathFilter, firewall};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 use rustix::process::Signal;
@@ -22,7 +22,9 @@ fn a_session_survives_if_the_agent_learns_its_virtual_mac_address_late() {
     let mut hosts = Hosts::start(Hook::Tc, FAMILY, "nat");
     let (standby, client) = (hosts.host(1).clone(), hosts.lab.client().clone());
     // As keepalived does with `use_vmac`.
-    standby.set_sysctl("ipv4/conf/all/rp_filter", "0").unwrap();
+    standby
+        .set_reverse_path_filter(ReversePathFilter::Off)
+        .unwrap();
     ip(
         &standby,
         &format!("link add vrrp link {NIC} address {VIRTUAL_MAC} up type macvlan"),

@@ -10,7 +10,7 @@ use lb_tests::balancer::{
 use lb_tests::cluster::API_PORT;
 use lb_tests::fake::{FakeNode, ReportedRole, Server};
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{Lab, NIC, Namespace, Spec};
+use lb_tests::lab::{Lab, NIC, Namespace, ReversePathFilter, Spec};
 
 use super::replication::{move_vip, open_connections, write_key};
 use crate::fixture::{WAIT_TIMEOUT, ip, patient_configuration};
@@ -50,7 +50,8 @@ impl Hosts {
         let (mut nodes, mut servers) = (Vec::new(), Vec::new());
         for (index, (host, &address)) in lab.balancers().iter().zip(&addresses).enumerate() {
             // The default of the RHEL family.
-            host.set_sysctl("ipv4/conf/all/rp_filter", "1").unwrap();
+            host.set_reverse_path_filter(ReversePathFilter::Strict)
+                .unwrap();
             let role = match index {
                 0 => ReportedRole::leader(1),
                 _ => ReportedRole::replica(1),

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 
 use super::frames::{FrameSender, mac_address};
-use crate::lab::{NIC, Namespace, join_result};
+use crate::lab::{NIC, Namespace, ReversePathFilter, join_result};
 use crate::rows::frame::MacAddress;
 use crate::rows::random::Random;
 
@@ -70,7 +70,7 @@ impl Flood {
     /// Starts the flood on the NIC of `from`. The NIC of `to` must be on the same link.
     pub fn start(from: &Namespace, to: &Namespace, plan: &Plan) -> Result<Self> {
         // A host on the internet has a route to all sources, so its reverse path filter passes them.
-        to.set_sysctl("ipv4/conf/all/rp_filter", "0")?;
+        to.set_reverse_path_filter(ReversePathFilter::Off)?;
         let sender = FrameSender::open(from, NIC)?;
         let mut syns = Syns::new(mac_address(from)?, mac_address(to)?, plan);
         let stop = Arc::new(AtomicBool::new(false));

@@ -19,6 +19,20 @@ use crate::workspace::Workspace;
 const LAB: &str = "tests/it";
 /// Tells the tests where the programs are.
 const PROGRAMS_VARIABLE: &str = "LB_BIN_DIR";
+/// The variables of the user's shell that the tests do not get. They need proxies for downloads.
+const USERS_VARIABLES: [&str; 11] = [
+    "LANGUAGE",
+    "LC_ALL",
+    "LC_COLLATE",
+    "LC_CTYPE",
+    "LC_MESSAGES",
+    "LC_NUMERIC",
+    "LC_TIME",
+    "LB_SOCKET",
+    "NOTIFY_SOCKET",
+    "NO_COLOR",
+    "RUST_LOG",
+];
 /// The test binary with the long simulations.
 const SIMULATIONS: &str = "simulator/simulations";
 /// Compiles [`SIMULATIONS`] again, which saves more time than it takes. In `Cargo.toml`, these settings
@@ -134,6 +148,11 @@ impl Binary {
             .current_dir(&self.package)
             .env("CARGO_MANIFEST_DIR", &self.package)
             .env("PATH", search_path_variable());
+        // Tests read the messages of `lb` and of other programs, and start their own agents.
+        command.env("LANG", "C.UTF-8");
+        for name in USERS_VARIABLES {
+            command.env_remove(name);
+        }
         if let Some(programs) = &self.programs
             && env::var_os(PROGRAMS_VARIABLE).is_none()
         {

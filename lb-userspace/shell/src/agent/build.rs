@@ -50,7 +50,7 @@ impl Build {
             return None;
         }
         let checks: f64 = config.pools.values().map(checks_per_second).sum();
-        let services = config.services.len();
+        let services = config.configured_services().count();
         if checks > QUICK_CHECKS_MAX {
             Some(format!("{checks:.0} checks a second"))
         } else if services > QUICK_SERVICES_MAX {

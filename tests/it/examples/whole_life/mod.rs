@@ -82,7 +82,7 @@ impl Life {
     /// Runs a command on the client's host, and returns its output if it succeeds.
     fn attempt(&self, arguments: &str) -> Option<String> {
         let mut command = self.command(arguments);
-        let output = self.lab.client().enter(|| command.output()).unwrap();
+        let output = self.lab.client().output(&mut command).unwrap();
         output
             .status
             .success()

@@ -30,8 +30,7 @@ fn tool(path: &str) -> Command {
     command
         .env("PERL5LIB", std::env::join_paths(perl).unwrap())
         .env("PYTHONPATH", root.join("usr/lib/python3/dist-packages"))
-        .env("LD_LIBRARY_PATH", libraries)
-        .env_remove("http_proxy");
+        .env("LD_LIBRARY_PATH", libraries);
     command
 }
 

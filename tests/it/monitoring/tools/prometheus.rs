@@ -233,7 +233,7 @@ fn promtool_accepts_the_metrics() {
     let retry_pause = Duration::from_millis(100);
     let mut text = String::new();
     let is_accepted = wait_until(WAIT_TIMEOUT, || {
-        let output = lab.balancer().enter(|| shell.output()).unwrap();
+        let output = lab.balancer().output(&mut shell).unwrap();
         text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         std::thread::sleep(retry_pause);
         output.status.success()

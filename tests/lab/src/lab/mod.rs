@@ -26,6 +26,7 @@
 pub mod address;
 pub mod bpf;
 mod cgroup;
+pub mod environment;
 pub mod firewall;
 pub mod ip;
 mod loopback;
@@ -35,6 +36,7 @@ mod program;
 mod record;
 mod send_queue;
 mod spec;
+mod sysctls;
 mod tunnel;
 mod wiring;
 
@@ -59,6 +61,7 @@ pub use self::record::clean_up;
 pub use self::send_queue::unacknowledged_bytes;
 pub use self::spec::{MEMORY_DIRECTORY, Spec};
 use self::spec::{balancer_role, client_role, node_role};
+pub use self::sysctls::ReversePathFilter;
 pub use self::tunnel::Tunnel;
 
 /// Name of every host's NIC inside its namespace.

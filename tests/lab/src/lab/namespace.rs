@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::{Child, Command, Output};
 use std::thread;
 use std::time::Duration;
 
@@ -20,7 +20,9 @@ use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_chang
 use rustix::process::Pid;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
+use super::environment;
 use super::process::{self, Process};
+use super::sysctls::{self, ReversePathFilter};
 use crate::wait::wait_uninterrupted;
 
 /// Directory of named network namespaces, as in iproute2.
@@ -104,7 +106,8 @@ impl Namespace {
     }
 
     /// Starts a process in the namespace, with its output in `log`.
-    pub fn spawn(&self, command: Command, log: &Path) -> Result<Process> {
+    pub fn spawn(&self, mut command: Command, log: &Path) -> Result<Process> {
+        environment::isolate(&mut command);
         // The child process inherits the namespace of this thread.
         self.enter(|| Process::spawn(command, &self.lab, log))
             .with_context(|| format!("in the namespace {}", self.name))
@@ -114,9 +117,21 @@ impl Namespace {
     /// to `log`. The caller must end the process.
     pub fn spawn_piped(&self, mut command: Command, log: &Path) -> Result<Child> {
         let log = File::create(log).with_context(|| format!("cannot write {}", log.display()))?;
+        environment::isolate(&mut command);
         command.stderr(log).env(process::LAB_VARIABLE, &self.lab);
         let child = self.enter(|| command.spawn());
         child.with_context(|| format!("cannot start a process in {}", self.name))
+    }
+
+    /// Runs `command` in the namespace until it ends.
+    pub fn output(&self, command: &mut Command) -> io::Result<Output> {
+        self.enter(|| environment::isolate(command).output())
+    }
+
+    /// Sets the filter of all present and future interfaces.
+    pub fn set_reverse_path_filter(&self, filter: ReversePathFilter) -> Result<()> {
+        self.enter(|| filter.apply())
+            .with_context(|| format!("in the namespace {}", self.name))
     }
 
     /// Sets `/proc/sys/net/KEY` in this namespace.
@@ -152,14 +167,15 @@ impl Namespace {
     }
 }
 
-/// Runs `work` on a thread with a new network namespace. The namespace is removed at the end,
-/// unless `work` has mounted it.
+/// Runs `work` on a thread with a new network namespace, which has the settings of a stock
+/// distribution. The namespace is removed at the end, unless `work` has mounted it.
 pub fn in_new_namespace<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     thread::scope(|scope| {
         let thread = scope.spawn(|| {
             // SAFETY: NEWNET does not affect file descriptors (only FILES would), and only changes
             // this thread, which ends here.
             unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
+            sysctls::set_stock_values()?;
             work()
         });
         join_result(thread.join())

@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use super::address::{Family, Host, Network};
 use super::spec::{Spec, balancer_role, client_role, node_role};
-use super::{BACK_NIC, Lab, NIC, Namespace, RoutedHost, back_port, ip};
+use super::{BACK_NIC, Lab, NIC, Namespace, RoutedHost, back_port, ip, sysctls};
 
 /// A router's NIC to the host behind it.
 const REMOTE_NIC: &str = "remote";
@@ -25,6 +25,7 @@ struct Link<'a> {
 /// Connects all hosts of `lab`.
 pub(super) fn connect(lab: &Lab, spec: &Spec) -> Result<()> {
     disable_ipv6(&lab.switch)?;
+    disable_bridge_netfilter(&lab.switch)?;
     let lab_links = links(lab);
     for lab_link in &lab_links {
         disable_unsolicited_packets(lab_link.namespace)?;
@@ -265,16 +266,22 @@ fn disable_ipv6(switch: &Namespace) -> Result<()> {
     switch.set_sysctl("ipv6/conf/default/disable_ipv6", "1")
 }
 
+/// Keeps bridged packets out of the switch's netfilter, also if Docker has loaded `br_netfilter`.
+fn disable_bridge_netfilter(switch: &Namespace) -> Result<()> {
+    switch.enter(|| {
+        sysctls::set_if_present("bridge/bridge-nf-call-iptables", "0")?;
+        sysctls::set_if_present("bridge/bridge-nf-call-ip6tables", "0")
+    })
+}
+
 /// Disables router solicitations and duplicate address detection, so that the lab's hosts only send
 /// the packets of a test. MLD reports remain, but only directly after a link is up. Link-local
 /// addresses are kept, because a host uses them for neighbor discovery if the source address of a
 /// packet does not belong to its NIC, for example on a router or with a VIP on the loopback
 /// interface.
 ///
-/// Also enables the reverse path filter of IPv4. Must be called before the namespace has a NIC,
-/// because a new NIC copies these settings.
+/// Must be called before the namespace has a NIC, because a new NIC copies these settings.
 fn disable_unsolicited_packets(namespace: &Namespace) -> Result<()> {
-    namespace.set_sysctl("ipv4/conf/all/rp_filter", "1")?;
     for (key, value) in [
         ("accept_dad", "0"),
         ("accept_ra", "0"),
