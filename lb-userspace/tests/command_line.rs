@@ -153,28 +153,44 @@ fn a_missing_file_is_named_in_the_error() {
 }
 
 #[test]
-fn an_invalid_command_line_exits_with_2() {
-    let wrong: [&[&str]; 16] = [
-        &["init"],
-        &["init", "127.0.0.1", "--peers", "servers"],
-        &["init", "127.0.0.1", "--vip", "10.0.0.100"],
-        &["init", "127.0.0.1", "--keepalived"],
-        &["init", "--keepalived", "--user", "lb"],
-        &["init", "127.0.0.1", "-f", "lb.toml"],
-        &["run", "db1"],
-        &["run", "patrony://db1"],
-        &["run", "patroni://db1", "-f", "absent.toml"],
-        &["run", "--user", "lb", "-f", "absent.toml"],
-        &[],
-        &["chek"],
-        &["check", "--file", "lb.toml"],
-        &["flows", "--limit", "many"],
-        &["flows", "--service", "a b&c"],
-        &["run", "--interface", "far-too-long-a-name"],
-    ];
-    for arguments in wrong {
-        let output = lb(examples(), arguments);
-        assert_eq!(output.status.code(), Some(2), "{arguments:?}");
+fn an_invalid_command_line_exits_with_2_and_names_the_cause() {
+    for (line, cause) in [
+        ("init", "not provided:\n  <HOST>"),
+        ("init 127.0.0.1 --peers servers", "not provided:\n  --vip"),
+        (
+            "init 127.0.0.1 --vip 10.0.0.100",
+            "not provided:\n  --peers",
+        ),
+        (
+            "init 127.0.0.1 --keepalived",
+            "cannot be used with '--keepalived'",
+        ),
+        (
+            "init --keepalived --user lb",
+            "'--keepalived' cannot be used",
+        ),
+        ("init 127.0.0.1 -f lb.toml", "cannot be used with '--config"),
+        ("run db1", "expected a URL"),
+        ("run patrony://db1", "unknown system \"patrony\""),
+        ("run patroni://db1 -f absent.toml", "'[URL]' cannot be used"),
+        (
+            "run --user lb -f absent.toml",
+            "'--user <NAME>' cannot be used",
+        ),
+        ("", "Usage: lb"),
+        ("chek", "similar subcommand exists: 'check'"),
+        ("check --file lb.toml", "unexpected argument '--file'"),
+        ("flows --limit many", "invalid value 'many'"),
+        ("flows --service a&c", "not a valid name"),
+        (
+            "run --interface far-too-long-a-name",
+            "not a valid interface name",
+        ),
+    ] {
+        let output = lb(examples(), &Vec::from_iter(line.split_whitespace()));
+        assert_eq!(output.status.code(), Some(2), "{line}");
+        assert!(text(&output.stderr).contains(cause), "{line}: {output:?}");
+        assert_eq!(text(&output.stdout), "", "{line}");
     }
 }
 
@@ -193,6 +209,19 @@ fn check_reads_standard_input() {
 fn version_is_a_command_and_an_option() {
     let printed = lb(examples(), &["version"]).stdout;
     assert_eq!(printed, lb(examples(), &["--version"]).stdout);
+}
+
+#[test]
+fn version_names_the_build_apart_from_the_number() {
+    let output = lb(examples(), &["version"]);
+    let number = concat!("lb ", env!("CARGO_PKG_VERSION"), "\n");
+    assert_eq!(text(&output.stdout), number);
+    let build = if cfg!(debug_assertions) {
+        "test build"
+    } else {
+        "optimized build"
+    };
+    assert!(text(&output.stderr).starts_with(build), "{output:?}");
 }
 
 #[test]

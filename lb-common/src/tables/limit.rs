@@ -86,5 +86,25 @@ mod tests {
             let bound = u64::from(burst) + span / u64::from(interval) + 1;
             prop_assert!(admitted(&times, interval, burst) <= bound);
         }
+
+        #[test]
+        fn exactly_the_connections_with_a_token_are_admitted(
+            mut times in prop::collection::vec(0..1_000_000_u64, 1..300),
+            interval in 1..100_000_u32, burst in 1..50_u32,
+        ) {
+            times.sort_unstable();
+            // A token bucket whose content is in microseconds.
+            let (token, capacity) = (u64::from(interval), u64::from(interval * burst));
+            let (mut content, mut previous, mut expected) = (capacity, 0, 0);
+            for &now in &times {
+                content = capacity.min(content + now - previous);
+                previous = now;
+                if content >= token {
+                    content -= token;
+                    expected += 1;
+                }
+            }
+            prop_assert_eq!(admitted(&times, interval, burst), expected);
+        }
     }
 }

@@ -150,7 +150,7 @@ fn a_connection_with_full_buffers_ends_if_its_reader_resets_it() {
 fn clients_and_servers_can_have_different_address_families() {
     let ipv6_port = || Port::on(Ipv6Addr::LOCALHOST.into());
     let (Some(server_port), Some(listen)) = (ipv6_port(), ipv6_port()) else {
-        return eprintln!("SKIPPED: this test requires the address ::1");
+        return crate::skip("the address ::1");
     };
     let server = Server::on(server_port, LEADER);
     let agent = Agent::start(&[&server], TO_LEADER);
@@ -213,7 +213,7 @@ fn acknowledged_bytes_arrive_before_a_reset() {
 #[test]
 fn the_handshake_and_the_fin_share_their_segments_with_bytes() {
     if std::process::Command::new("ss").arg("-V").output().is_err() {
-        return eprintln!("SKIPPED: this test requires ss (iproute2)");
+        return crate::skip("ss (iproute2)");
     }
     let (server, agent) = leader_and_agent();
     let (client, accepted) = agent.connect(&server);

@@ -43,6 +43,14 @@ fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     }
 }
 
+/// Reports the calling test as skipped, which must then return. In CI, fails the test instead.
+#[track_caller]
+fn skip(requirement: &str) {
+    let reason = format!("this test requires {requirement}");
+    assert!(std::env::var_os("CI").is_none(), "{reason}");
+    eprintln!("SKIPPED: {reason}");
+}
+
 fn with_timeouts(stream: TcpStream) -> TcpStream {
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();

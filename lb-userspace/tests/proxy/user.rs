@@ -21,7 +21,7 @@ fn has_other_run_directory() -> bool {
 #[test]
 fn the_agent_and_the_commands_agree_on_a_private_run_directory() {
     if has_other_run_directory() {
-        return eprintln!("SKIPPED: this test requires a user without another agent");
+        return crate::skip("a user without another agent");
     }
     let mut agent = Agent::new(&[&Server::new(LEADER)], TO_LEADER);
     agent.names_run_dir = false;

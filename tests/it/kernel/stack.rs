@@ -12,6 +12,7 @@ fn the_programs_stay_within_the_stack_limit() {
 
 fn check_stack(object: &[u8]) {
     if object.is_empty() {
+        assert!(std::env::var_os("CI").is_none(), "no kernel programs");
         return eprintln!("SKIPPED: this test requires the eBPF toolchain");
     }
     let chains = chains(object).expect("the object file can be read");

@@ -405,6 +405,19 @@ pub(super) fn is_permission_error(error: &(dyn std::error::Error + 'static)) -> 
     false
 }
 
+/// Returns true if the calling test must return, because this build has no kernel programs. In CI,
+/// fails the test instead.
+#[cfg(test)]
+pub(super) fn skips_without_programs() -> bool {
+    if !lb_object::LB.is_empty() {
+        return false;
+    }
+    let reason = "this test requires the eBPF toolchain";
+    assert!(std::env::var_os("CI").is_none(), "{reason}");
+    eprintln!("SKIPPED: {reason}");
+    true
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

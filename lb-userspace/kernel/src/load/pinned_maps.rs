@@ -132,8 +132,8 @@ mod tests {
     /// A new map with any state must be pinned, or a reload would leave it empty.
     #[test]
     fn each_map_is_pinned_unless_it_belongs_to_one_copy_of_the_programs() {
-        if lb_object::LB.is_empty() {
-            return eprintln!("SKIPPED: this test requires the eBPF toolchain");
+        if crate::load::object::skips_without_programs() {
+            return;
         }
         let unpinned = names(&[], &["REPLICATED", "TRACES", "FLOWS", "PENDING"]);
         let known: BTreeSet<String> = (adopted_names().chain(per_agent_names()))

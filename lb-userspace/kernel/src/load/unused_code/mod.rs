@@ -74,8 +74,8 @@ mod tests {
 
     #[test]
     fn without_settings_a_program_stays_as_it_is() {
-        if lb_object::LB.is_empty() {
-            return eprintln!("SKIPPED: this test requires the eBPF toolchain");
+        if crate::load::object::skips_without_programs() {
+            return;
         }
         let [before, after] = [link(lb_object::LB, "lb"), link_with(&[], "lb")].map(|program| {
             let code = program.instructions.iter();
@@ -89,8 +89,8 @@ mod tests {
 
     #[test]
     fn each_unused_feature_makes_the_program_smaller() {
-        if lb_object::LB.is_empty() {
-            return eprintln!("SKIPPED: this test requires the eBPF toolchain");
+        if crate::load::object::skips_without_programs() {
+            return;
         }
         let size_with = |name, value: &[u8]| link_with(&[(name, value)], "lb").instructions.len();
         let full_size = link(lb_object::LB, "lb").instructions.len();
@@ -117,8 +117,8 @@ mod tests {
     #[test]
     #[cfg(target_arch = "x86_64")]
     fn the_programs_for_one_cluster_stay_small() {
-        if lb_object::LB.is_empty() {
-            return eprintln!("SKIPPED: this test requires the eBPF toolchain");
+        if crate::load::object::skips_without_programs() {
+            return;
         }
         let size = |program, admits| {
             let variables: [(&str, &[u8]); 10] = [
