@@ -17,6 +17,7 @@ use crate::bpf_syscall::run_program;
 const COARSE: ClockId = ClockId::CLOCK_MONOTONIC_COARSE;
 
 /// Returns the current time in ticks, the unit of the time stamps of connections.
+#[inline] // Into the proxy, which is optimized in every build.
 pub fn now() -> Tick {
     Tick::from_nanoseconds(kernel_time(COARSE).as_nanos() as u64)
 }

@@ -18,6 +18,7 @@ static BOOT_ID: LazyLock<u64> =
     LazyLock::new(|| read_boot_id().unwrap_or_else(|| std::process::id().into()));
 
 /// Returns the time of a monotonic clock as the kernel sees it.
+#[inline] // Into the proxy, which is optimized in every build.
 pub fn kernel_time(clock: ClockId) -> Duration {
     // The monotonic clocks exist on every Linux.
     let own = clock_gettime(clock).map_or(Duration::ZERO, Duration::from);
