@@ -23,7 +23,8 @@ pub struct Options {
 /// Build profile of a binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
-    /// The quick build, for `cargo xtask run`: only the paths of packets and bytes are optimized.
+    /// The quick build, for `cargo xtask run`: only the paths of packets, bytes and checks are
+    /// optimized.
     Dev,
     /// Has all assertions, and shares its dependencies and its directory with [`Self::Dev`].
     Test,
@@ -176,12 +177,14 @@ mod tests {
     use super::*;
 
     /// Returns a line for each crate that is linked into a binary, with its features.
-    fn crates_with_features(edges: &str) -> BTreeSet<String> {
+    fn crates_with_features(packages: &[&str], edges: &str) -> BTreeSet<String> {
         let mut cargo = Workspace::locate().unwrap().cargo("tree");
-        cargo.args(WHOLE_WORKSPACE).args(["--edges", edges]);
+        cargo.args(packages).args(["--edges", edges]);
         cargo.args(["--prefix", "none", "--format", "{p} {f}"]);
         let text = output_of(&mut cargo).expect("cargo tree works");
-        let lines = text.lines().map(|line| line.trim_end_matches(" (*)"));
+        let lines = text
+            .lines()
+            .map(|line| line.trim_end_matches(" (*)").trim_end());
         lines.map(str::to_owned).collect()
     }
 
@@ -209,9 +212,20 @@ mod tests {
     }
 
     #[test]
+    fn the_lab_reuses_the_dependencies_of_xtask() {
+        let xtask = crates_with_features(&["-p", "xtask"], "normal");
+        let lab = crates_with_features(&WHOLE_WORKSPACE, "normal");
+        let compiled_twice: Vec<_> = xtask.difference(&lab).collect();
+        assert!(
+            compiled_twice.is_empty(),
+            "other crates add features to {compiled_twice:#?}; enable them in xtask/Cargo.toml"
+        );
+    }
+
+    #[test]
     fn the_tests_reuse_the_build_of_the_lab() {
-        let lab = crates_with_features("normal,no-proc-macro");
-        let tests = crates_with_features("normal,dev,no-proc-macro");
+        let lab = crates_with_features(&WHOLE_WORKSPACE, "normal,no-proc-macro");
+        let tests = crates_with_features(&WHOLE_WORKSPACE, "normal,dev,no-proc-macro");
         let compiled_twice: Vec<_> = lab.difference(&tests).collect();
         assert!(
             compiled_twice.is_empty(),

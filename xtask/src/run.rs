@@ -32,7 +32,7 @@ pub struct Options {
     #[arg(long, group = "cluster", value_name = "FILE")]
     config: Option<PathBuf>,
     /// Optimize everything, for large configurations and for less memory. This build takes several
-    /// times as long [default: only the kernel program and the proxy are optimized]
+    /// times as long [default: only the kernel program, the proxy and the checks]
     #[arg(long)]
     release: bool,
     /// Further options for `lb run`
@@ -115,8 +115,8 @@ fn announce(profile: Profile) {
         );
     } else {
         eprintln!(
-            "xtask: quick build: only the kernel program and the proxy are optimized; for dozens of \
-             clusters, or to use less memory, add --release"
+            "xtask: quick build: the kernel program, the proxy and the checks are optimized; for \
+             dozens of clusters, or to use less memory, add --release"
         );
     }
 }

@@ -4,14 +4,14 @@ use lb_config::{Config, Pool};
 use tracing::warn;
 
 /// With more checks in a second, the quick build needs over a tenth of a core.
-const QUICK_CHECKS_MAX: f64 = 200.0;
+const QUICK_CHECKS_MAX: f64 = 400.0;
 /// With more services, a reload of the quick build delays its decisions noticeably.
 const QUICK_SERVICES_MAX: usize = 200;
 
 /// A profile of `Cargo.toml`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Build {
-    /// Only the kernel program and the proxy are optimized.
+    /// Only the kernel program, the proxy and the checks are optimized.
     Quick,
     /// Everything is optimized.
     Optimized,
@@ -33,9 +33,9 @@ impl Build {
     pub fn describe(self) -> String {
         match self {
             Self::Quick => format!(
-                "quick build: only the kernel program and the proxy are optimized; for more than \
-                 {QUICK_CHECKS_MAX} checks a second or {QUICK_SERVICES_MAX} services, or to use less \
-                 memory, run `cargo xtask build`"
+                "quick build: the kernel program, the proxy and the checks are optimized; for more \
+                 than {QUICK_CHECKS_MAX} checks a second or {QUICK_SERVICES_MAX} services, or to use \
+                 less memory, run `cargo xtask build`"
             ),
             Self::Optimized => "optimized build".to_owned(),
             Self::Test => "test build: a failed assertion ends the agent; to serve clients, run \
@@ -111,9 +111,9 @@ mod tests {
     #[test]
     fn only_the_quick_build_finds_a_configuration_too_large() {
         assert_eq!(Build::Quick.find_excess(&write_and_read()), None);
-        assert_eq!(Build::Quick.find_excess(&config(20, 200)), None);
+        assert_eq!(Build::Quick.find_excess(&config(40, 200)), None);
         for (config, excess) in [
-            (config(21, 1), "210 checks a second"),
+            (config(41, 1), "410 checks a second"),
             (config(1, 201), "201 services"),
         ] {
             assert_eq!(Build::Quick.find_excess(&config).unwrap(), excess);
