@@ -9,6 +9,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use crate::binaries::CONDA_PROGRAMS;
 use crate::capabilities::{Capabilities, FOR_LAB};
 use crate::kernel_features::Feature;
+use crate::lab::environment;
 
 /// The lock that makes the privileged tests of one process run one at a time.
 static TURN: Mutex<()> = Mutex::new(());
@@ -36,6 +37,8 @@ pub fn wait_for_turn(features: &[Feature]) -> Option<Turn> {
         eprintln!("SKIPPED: this test requires {missing}");
         return None;
     }
+    // A test may create a cgroup or a file before its lab.
+    environment::set_umask();
     // A login shell may open 1,024 files, and some tests have more clients.
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;

@@ -1,8 +1,16 @@
-//! Keeps the user's environment variables from changing what the programs of a lab do.
+//! Keeps the user's environment variables and umask from changing what the programs of a lab do.
 
 use std::env;
 use std::ffi::OsString;
 use std::process::Command;
+
+use rustix::fs::Mode;
+use rustix::process::umask;
+
+/// Lets all users read what this process creates, because the agent and some servers are not root.
+pub(crate) fn set_umask() {
+    umask(Mode::from_raw_mode(0o022));
+}
 
 /// Gives `command` no proxy, and the locale `C.UTF-8`. Variables that the command sets stay.
 pub fn isolate(command: &mut Command) -> &mut Command {

@@ -45,9 +45,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use rustix::fs::Mode;
 use rustix::mount::{MountFlags, mount};
-use rustix::process::umask;
 
 use self::address::{Family, Host, Network};
 pub use self::cgroup::{Cgroup, ThreadCgroup};
@@ -104,8 +102,7 @@ struct RoutedHost {
 impl Lab {
     /// Removes labs without a running process, then creates the lab for `spec`.
     pub fn new(spec: &Spec) -> Result<Self> {
-        // Some servers do not run as root. They must be able to read the files of the lab.
-        umask(Mode::from_raw_mode(0o022));
+        environment::set_umask();
         let record = spec.record();
         let teardown = Teardown(OwnedRecord::new(record.clone())?);
         let [run, data] = &record.directories[..] else {
