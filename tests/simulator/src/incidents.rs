@@ -26,6 +26,7 @@ use Files::{AlsoByDns, Only, Usual};
 
 const ALL: &[System] = System::ALL;
 const ROLES: &[System] = &[RaftNode, Etcd, Patroni, Redis, Postgresql, Mysql, Raft];
+const IDENTITIES: &[System] = &[Etcd, Patroni, Postgresql, Galera];
 const TIMELINES: &[System] = &[Patroni, Postgresql];
 
 #[rustfmt::skip]
@@ -46,7 +47,7 @@ const PROCEDURES: &[(&str, &[System], Files, &str)] = &[
     ("restore of all", ALL, Usual, "2 StopAll 0, 10 Restore 1"),
     ("restore beside a reused host", &[Patroni], Only(""), "2 Replace 1, 15 Reuse 0 + 8 StopAll 0, 20 Restore 1"),
     ("restore of one", ALL, Usual, "2 RestoreOne 1"),
-    ("major upgrade", &[Etcd, Patroni, Postgresql, Galera], Usual, "2 Upgrade 0, 20 Rebuild 0"),
+    ("major upgrade", IDENTITIES, Usual, "2 Upgrade 0, 20 Rebuild 0"),
     ("copy for a test", &[Postgresql, Mysql, Redis], Usual, "2 Copy 0, 15 Detach 0, 20 Discard 0"),
     ("drill", TIMELINES, Only("second-site"), "2 Detach 0, 20 Discard 0"),
     ("site lost", TIMELINES, Only("second-site"), "2 SiteFailover 0"),
@@ -70,6 +71,11 @@ const PROCEDURES: &[(&str, &[System], Files, &str)] = &[
     ("partition with only /primary", &[Raft], Only("only-primary"), "2 Isolate 0, FAILOVER"),
     ("spike of lag", TIMELINES, Only(""), "2 Lag 0"),
     ("spike of lag with a login", &[Patroni], Only("login"), "2 Lag 0"),
+    ("all servers start together", ALL, Usual, "2 StopAll 0, 10 StartAll 0, FAILOVER"),
+    ("replicas start together", ALL, Usual, "2 Stop 1 + 2 Stop 1, 10 StartAll 0, FAILOVER"),
+    ("old leader returns with a replica", ROLES, Usual, "2 Crash 0, FAILOVER, 5 Stop 1, 5 StartAll 0"),
+    ("new cluster starts beside the leader", IDENTITIES, Only(""), "2 BuildBeside 0, 10 StartAll 0, 15 CutOver 0"),
+    ("new cluster appears between two checks", IDENTITIES, Only(""), "2 BuildBeside 1 + 0 StartAll 0, 15 CutOver 0"),
 ];
 
 const FAULTS: [(&str, &str); 8] = [
@@ -100,7 +106,7 @@ impl Files {
 }
 
 /// Returns each procedure with each fault, and a title for it. The seed selects the point of the
-/// fault, the first leader, the number of balancers and the latency.
+/// fault, the first leader, the number of balancers, the latency and the order of the answers.
 pub fn catalogue(seed: u64) -> Vec<(String, Scenario)> {
     let (rng, mut incidents) = (&mut Rng::with_seed(seed), Vec::new());
     for &(name, systems, files, procedure) in PROCEDURES {
@@ -140,12 +146,16 @@ fn incident(
     } else {
         choose(rng, &[1, 1, 2])
     };
-    Scenario {
+    let mut incident = Scenario {
         balancers,
         seed: rng.u32(..1_000_000).into(),
         latency: milliseconds(choose(rng, &[1, 20])),
         ..scenario(system, features, &steps.join(", "))
+    };
+    if rng.bool() {
+        incident.features.insert(Feature::Staggered);
     }
+    incident
 }
 
 /// Returns the scenario for steps in the notation of the catalogue, with one balancer.

@@ -80,6 +80,12 @@ words! {
         ToggleReadOnly = "the leader becomes read-only or writable",
         /// As by SIGSTOP. Its host still accepts connections.
         Hang = "a server hangs",
+        /// They become checkable between two checks of the other servers.
+        StartAll = "all stopped servers start together",
+        /// As for an upgrade by logical replication. The new cluster does not run yet.
+        BuildBeside = "the replicas are set up as a new cluster",
+        /// The new cluster has all data now.
+        CutOver = "the old leader is stopped for the new cluster",
     }
 }
 
@@ -148,6 +154,8 @@ words! {
         NoSentinels = "no-sentinels",
         /// The file has a login for the sessions of Patroni.
         Login = "login",
+        /// The answers of each server have a delay of their own, so they overtake those of other servers.
+        Staggered = "staggered",
     }
 }
 
@@ -167,10 +175,13 @@ impl Kind {
     /// Returns false for the steps that only the catalogue has. Scores of different commits can only be
     /// compared if each seed keeps its scenario.
     const fn is_random(self) -> bool {
-        use ServerStep::{Hang, Pair, ResetReplica, ToggleReadOnly};
+        use ServerStep::{
+            BuildBeside, CutOver, Hang, Pair, ResetReplica, StartAll, ToggleReadOnly,
+        };
         !matches!(
             self,
             Self::Server(Hang | Pair | ResetReplica | ToggleReadOnly)
+                | Self::Server(StartAll | BuildBeside | CutOver)
                 | Self::Balancer(BalancerStep::Reinstall)
         )
     }

@@ -1,6 +1,7 @@
 //! The host of a balancer: the real engine, and a simulated shell, kernel, clock and disk.
 
 mod file;
+mod latency;
 mod probes;
 mod sabotage;
 mod sessions;
@@ -8,11 +9,12 @@ mod sessions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use fastrand::Rng;
 pub use file::{POOL, address};
 use file::{SECOND_LISTEN, SECOND_POOL, VIP, listen};
+use latency::Latency;
 use lb_api::PeerStatus;
 use lb_config::{AdminState, Clock, Config, PoolName, ServerName};
 use lb_engine::balancer::{BalancerAction, Request, Round, Startup, StateFile};
@@ -76,7 +78,7 @@ pub struct BalancerHost {
     pub log: Vec<(Time, String)>,
     now: Time,
     epoch: Instant,
-    latency: Duration,
+    latency: Latency,
     rng: Rng,
 }
 
@@ -108,7 +110,7 @@ impl BalancerHost {
             now: Time::ZERO,
             // Only differences matter, but an `Instant` has no other constructor.
             epoch: Instant::now(),
-            latency: scenario.latency,
+            latency: Latency::of(scenario),
             rng,
         }
     }
@@ -220,7 +222,7 @@ impl BalancerHost {
         let is_adopted = self.tables.is_some();
         let installed = self.tables.get_or_insert_default().clone();
         let probes = config.pools.values().map(|pool| {
-            let probes = Probes::new(pool.clone(), self.epoch, self.latency, self.rng.fork());
+            let probes = Probes::new(pool.clone(), self.epoch, self.latency.clone(), self.rng.fork());
             (pool.name.clone(), probes)
         });
         let mut agent = Agent {

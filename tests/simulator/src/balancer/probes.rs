@@ -10,6 +10,7 @@ use lb_checks::probe::schedule::{Intervals, Schedule};
 use lb_config::{Pool, Server, ServerName};
 use lb_engine::{CheckReport, Event, Identity, Outcome, WatchReport};
 
+use super::latency::Latency;
 use crate::checker::{Channel, Evidence};
 use crate::servers::{Host, Power, Servers, System, Word, host_at};
 use crate::{Time, milliseconds, seconds};
@@ -72,12 +73,12 @@ pub struct Probes {
     /// Ordered by the time of arrival.
     messages: Vec<(Time, Message)>,
     epoch: Instant,
-    latency: Duration,
+    latency: Latency,
     rng: Rng,
 }
 
 impl Probes {
-    pub fn new(pool: Pool, epoch: Instant, latency: Duration, rng: Rng) -> Self {
+    pub fn new(pool: Pool, epoch: Instant, latency: Latency, rng: Rng) -> Self {
         Self {
             pool,
             probes: BTreeMap::new(),
@@ -189,7 +190,7 @@ impl Probes {
         let (began, check) = (self.epoch + now, &self.pool.check);
         probe.schedule.begin(began.into());
         probe.due = None;
-        let latency = self.latency.mul_f64(self.rng.f64());
+        let latency = self.latency.draw(probe.host, &mut self.rng);
         let failure = |outcome, took| CheckReport {
             outcome,
             detail: String::new(),
@@ -252,7 +253,7 @@ impl Probes {
         else {
             return;
         };
-        let (check, latency) = (&self.pool.check, self.latency.mul_f64(self.rng.f64()));
+        let (check, latency) = (&self.pool.check, self.latency.draw(probe.host, &mut self.rng));
         let listed = network.servers.listed_members(probe.host);
         let (arrival, report) = match (network.answer_time(probe.host, now), listed) {
             (Ok(at), Some(members)) if at < now + check.timeout => {
@@ -295,7 +296,7 @@ impl Probes {
             if let Some((report, evidence)) = probe.push(now, network) {
                 probe.last_arrival = probe
                     .last_arrival
-                    .max(now + self.latency.mul_f64(self.rng.f64()));
+                    .max(now + self.latency.draw(probe.host, &mut self.rng));
                 let (pool, server) = (self.pool.name.clone(), server.clone());
                 messages.push((
                     probe.last_arrival,

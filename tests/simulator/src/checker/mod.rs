@@ -46,7 +46,7 @@ words! {
     pub enum Symptom {
         /// Writes reach a server that the balancer or a peer has seen lose.
         DeposedWriter = "DeposedWriter",
-        /// The same for a server of another cluster.
+        /// The same for a server of another cluster, or such a server takes them from a working leader.
         ForeignWriter = "ForeignWriter",
         /// The named servers are a healthy cluster, and its leader gets no writes.
         IgnoredLeader = "IgnoredLeader",
@@ -157,6 +157,10 @@ struct Record {
     plain: PlainBalancer,
     /// The last server that has been the only named one to claim the lead.
     sole_claimant: Option<Host>,
+    /// Its last server for writes.
+    last_writer: Option<Host>,
+    /// Since when that server has been the right one, and has answered without a break.
+    writer_works_since: Option<Time>,
     conduct: Conduct,
     faults: Faults,
     readers: Readers,

@@ -1,6 +1,6 @@
 //! Checks that no writes reach a server which the balancer or a peer knows to be wrong.
 
-use super::{Checker, Knowledge, Level, NOTICE_TIME, Service, Subject, Symptom};
+use super::{Checker, Knowledge, Level, NOTICE_TIME, PATIENCE, Service, Subject, Symptom};
 use crate::servers::Host;
 
 impl Checker {
@@ -19,6 +19,7 @@ impl Checker {
             record.knowledge = Knowledge::default();
             record.checked.clear();
             record.sessions.clear();
+            record.last_writer = None;
         }
         record.checked.extend(&view.pool);
         for count in 0..=view.evidence.len() {
@@ -33,6 +34,7 @@ impl Checker {
         }
         self.records[index].knowledge.expire(subject);
         self.check_open_writes(subject);
+        self.check_working_writer(subject);
         let writer = view.targets(Service::Write).first().copied();
         let deposed = writer.filter(|&host| {
             let mut peers = view.peers.iter();
@@ -45,6 +47,43 @@ impl Checker {
         {
             let text = format!("sends writes to n{host}, which its peer has seen lose");
             self.fail(subject, symptom_of(subject, host), &text);
+        }
+    }
+
+    /// Checks that the writes do not move from a named leader that works to another cluster. The plain
+    /// balancer has no writer beside two claims, so no comparison with it would show that.
+    fn check_working_writer(&mut self, subject: Subject<'_>) {
+        let Subject {
+            servers,
+            index,
+            view,
+            ..
+        } = subject;
+        let record = &mut self.records[index];
+        let working = record.last_writer.filter(|&host| {
+            view.file.contains(&host)
+                && view.hears(servers, host)
+                && view.is_right(servers, Service::Write, host)
+        });
+        let since = working.map(|_| record.writer_works_since.unwrap_or(servers.now));
+        record.writer_works_since = since;
+        let Some(&writer) = view.targets(Service::Write).first() else {
+            return;
+        };
+        if record.last_writer.replace(writer) != Some(writer) {
+            record.writer_works_since = None;
+        }
+        // With the same identity or without one, the other server looks like a successor.
+        let is_foreign = |&leader: &Host| {
+            servers.nodes[writer].cluster != servers.wanted
+                && servers.word(writer).shown_identity() != servers.word(leader).shown_identity()
+        };
+        let has_long_worked = since.is_some_and(|since| servers.now >= since + PATIENCE);
+        if let Some(leader) = working.filter(is_foreign).filter(|_| has_long_worked) {
+            let text = format!(
+                "moves the writes from n{leader}, which works, to n{writer} of another cluster"
+            );
+            self.fail(subject, Symptom::ForeignWriter, &text);
         }
     }
 

@@ -89,6 +89,28 @@ impl Servers {
         text
     }
 
+    /// Moves all members but the leader into a new cluster, which `new_leader` leads once it starts.
+    pub(super) fn build_beside(&mut self, new_leader: Host) -> String {
+        let cluster = &mut self.clusters[self.wanted];
+        let old_leader = cluster.leader;
+        let mut hosts = std::mem::replace(&mut cluster.members, vec![old_leader]);
+        cluster.component = 1;
+        hosts.retain(|&host| host != old_leader);
+        hosts.sort_by_key(|&host| host != new_leader);
+        self.create_cluster(hosts.clone(), 1);
+        for host in hosts {
+            self.nodes[host].power = Power::Stopped;
+        }
+        format!("the replicas of n{old_leader} are stopped, and set up as the cluster of n{new_leader}")
+    }
+
+    pub(super) fn cut_over(&mut self, new_leader: Host) -> String {
+        let old_leader = self.cluster().leader;
+        self.stop(old_leader);
+        self.wanted = self.nodes[new_leader].cluster;
+        format!("n{old_leader} is stopped, and the writes belong on n{new_leader}")
+    }
+
     pub(super) fn add_copy(&mut self) -> Host {
         let host = self.add_host();
         self.nodes[host].is_outside = true;

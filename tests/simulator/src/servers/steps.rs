@@ -57,6 +57,12 @@ impl Servers {
                     .for_each(|host| self.stop(host));
                 kind.to_string()
             }
+            ServerStep::StartAll => {
+                self.start_all();
+                kind.to_string()
+            }
+            ServerStep::BuildBeside => self.build_beside(host),
+            ServerStep::CutOver => self.cut_over(host),
             ServerStep::Switchover if partner == Some(host) => {
                 self.promote(host);
                 self.follow(leader);
@@ -220,6 +226,11 @@ impl Servers {
                     is_working && node.is_outside && !is_attached(node) && self.is_connected(host)
                 });
             }
+            ServerStep::CutOver => {
+                return find(&|host, node| {
+                    node.cluster != self.wanted && self.is_true_leader(host)
+                });
+            }
             _ => {}
         }
         self.select(choice, |host, node| {
@@ -244,6 +255,7 @@ impl Servers {
                 ServerStep::Promote => {
                     !self.has_leader() && is_candidate && node.role != Role::Leader
                 }
+                ServerStep::BuildBeside => is_working && host != cluster.leader,
                 ServerStep::Diverge => {
                     is_working && is_candidate && is_spare && node.role != Role::None
                 }
@@ -257,7 +269,10 @@ impl Servers {
                     is_candidate && node.role == Role::Replica && node.is_writable
                 }
                 ServerStep::ToggleReadOnly => is_candidate && host == cluster.leader,
-                ServerStep::Restore | ServerStep::RestoreOne | ServerStep::ToggleStore => true,
+                ServerStep::Restore
+                | ServerStep::RestoreOne
+                | ServerStep::StartAll
+                | ServerStep::ToggleStore => true,
                 _ => node.power == Power::Running,
             }
         })
@@ -285,6 +300,21 @@ impl Servers {
             (System::Redis | System::Postgresql, _) | (System::Mysql, Role::Replica) => {}
             (System::Mysql, _) if is_writable => self.set_role(host, Role::Leader),
             _ => self.give_up_role(host),
+        }
+    }
+
+    fn start_all(&mut self) {
+        for host in 1..self.nodes.len() {
+            let node = &self.nodes[host];
+            if node.power != Power::Stopped || node.copied_at.is_some() {
+                continue;
+            }
+            if node.cluster == self.wanted {
+                self.start(host, false);
+            } else {
+                // Only the wanted cluster holds elections, so this server gets its role at once.
+                self.rebuild(host);
+            }
         }
     }
 
@@ -324,7 +354,7 @@ impl Servers {
         }
     }
 
-    fn create_cluster(&mut self, members: Vec<Host>, term: u64) {
+    pub(super) fn create_cluster(&mut self, members: Vec<Host>, term: u64) {
         let (index, leader) = (self.clusters.len(), members[0]);
         members
             .iter()
