@@ -5,6 +5,7 @@ use lb_config::Evidence;
 use super::answer::Answer;
 use super::case::{Facts, Origin};
 use crate::event::Role;
+use crate::record::{Word, are_related};
 
 impl Facts<'_> {
     /// Returns true if the file, the cluster or the known servers speak for a server.
@@ -74,8 +75,34 @@ impl Facts<'_> {
     /// Returns true if a server has started another cluster beside the working leader. In an upgrade
     /// by logical replication, that cluster gets most of the hosts before it has all data.
     pub(super) fn is_built_beside(&self, index: usize) -> bool {
-        let defeat = self.servers[index].word.and_then(|word| word.defeat());
-        defeat.is_some_and(|it| !it.is_replaced && !self.claim(index).is_related_to(&it.winner))
+        let defeat = self.servers[index].word.and_then(Word::defeat);
+        let has_lost_as_stranger = defeat.is_some_and(|defeat| {
+            !defeat.is_replaced && !self.claim(index).is_related_to(&defeat.winner)
+        });
+        // That defeat is only stored after the leader's next check. The answers of this server and of
+        // its followers can all arrive before it.
+        has_lost_as_stranger
+            || (self.is_apart_from_working_cluster(index) && !self.has_older_claim(index))
+    }
+
+    /// Returns true if the selected cluster still has a leader, and a server has another identity.
+    fn is_apart_from_working_cluster(&self, index: usize) -> bool {
+        let (own, selected) = (self.cluster(index), self.record.cluster.as_ref());
+        let leads_selected =
+            |&other: &usize| self.role(other) == Role::Leader && self.cluster(other) == selected;
+        own.is_some()
+            && selected.is_some()
+            && !are_related(own, selected)
+            && self.claimants.iter().any(leads_selected)
+    }
+
+    /// Returns true if a server already made its claim when the last leader was selected. Its cluster
+    /// is not new, and has only been away.
+    fn has_older_claim(&self, index: usize) -> bool {
+        let claimed = self.servers[index].word.and_then(|word| word.since_unix_ms);
+        // A time that is not saved yet is the present.
+        let selected = self.record.since_unix_ms.unwrap_or(u64::MAX);
+        claimed.is_some_and(|claimed| claimed < selected)
     }
 
     /// Returns true if a server already made its claim while the last leader worked, and nothing

@@ -222,7 +222,12 @@ impl BalancerHost {
         let is_adopted = self.tables.is_some();
         let installed = self.tables.get_or_insert_default().clone();
         let probes = config.pools.values().map(|pool| {
-            let probes = Probes::new(pool.clone(), self.epoch, self.latency.clone(), self.rng.fork());
+            let probes = Probes::new(
+                pool.clone(),
+                self.epoch,
+                self.latency.clone(),
+                self.rng.fork(),
+            );
             (pool.name.clone(), probes)
         });
         let mut agent = Agent {

@@ -253,7 +253,10 @@ impl Probes {
         else {
             return;
         };
-        let (check, latency) = (&self.pool.check, self.latency.draw(probe.host, &mut self.rng));
+        let (check, latency) = (
+            &self.pool.check,
+            self.latency.draw(probe.host, &mut self.rng),
+        );
         let listed = network.servers.listed_members(probe.host);
         let (arrival, report) = match (network.answer_time(probe.host, now), listed) {
             (Ok(at), Some(members)) if at < now + check.timeout => {

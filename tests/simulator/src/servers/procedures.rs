@@ -101,7 +101,9 @@ impl Servers {
         for host in hosts {
             self.nodes[host].power = Power::Stopped;
         }
-        format!("the replicas of n{old_leader} are stopped, and set up as the cluster of n{new_leader}")
+        format!(
+            "the replicas of n{old_leader} are stopped, and set up as the cluster of n{new_leader}"
+        )
     }
 
     pub(super) fn cut_over(&mut self, new_leader: Host) -> String {

@@ -213,7 +213,7 @@ fn a_stranger_beside_the_working_cluster_needs_half_of_the_named_servers() {
         test.answer_in("b", 3, Leader(Some(9)));
         test.answer_in(second, 2, Replica(Some(9)));
         test.answer_in("a", 1, Leader(Some(5)));
-        assert_eq!(test.writer(), writer.or(Some(1)));
+        assert_eq!(test.writer(), Some(1));
         test.fail(1, Refused);
         test.now += SETTLE_TIME;
         test.answer_in("b", 3, Leader(Some(9)));
@@ -221,19 +221,84 @@ fn a_stranger_beside_the_working_cluster_needs_half_of_the_named_servers() {
     }
 }
 
-#[test]
-fn a_new_identity_is_followed_alone_and_yields_to_the_larger_cluster() {
+/// Returns an agent that has followed n3 into the cluster "b" while n1 and n2 were away.
+fn with_n3_alone_in_cluster_b() -> TestAgent {
     let mut test = in_cluster_a();
+    test.save_record(1000);
     test.fail(1, Refused);
     test.answer_in("b", 3, Leader(Some(1)));
     assert_eq!(test.writer(), None, "n2 may still be elected");
     test.fail(2, Refused);
     test.answer_in("b", 3, Leader(Some(1)));
     assert_eq!(test.writer(), Some(3));
-    test.answer_in("a", 2, Leader(Some(6)));
-    assert_eq!(test.writer(), Some(3), "as many servers");
-    test.answer_in("a", 1, Replica(Some(6)));
-    assert_eq!(test.writer(), Some(2));
+    test.save_record(2000);
+    test
+}
+
+const ORDERS: [[u8; 3]; 6] = [
+    [1, 2, 3],
+    [1, 3, 2],
+    [2, 1, 3],
+    [2, 3, 1],
+    [3, 1, 2],
+    [3, 2, 1],
+];
+
+impl TestAgent {
+    /// Gives the new claims in the record their time, as the balancer does when it saves them.
+    fn save_record(&mut self, unix_ms: u64) {
+        let clock = lb_config::Clock {
+            now: self.now,
+            unix_ms,
+            boot_id: 1,
+            uptime_ms: 0,
+        };
+        self.agent.dated_record(&"kv".into(), clock);
+    }
+
+    /// Delivers the answers of n1 to n3 twice in this order. Returns the writer after each answer.
+    fn answer_in_order(
+        &mut self,
+        order: [u8; 3],
+        answers: [(&str, Response); 3],
+    ) -> Vec<Option<u8>> {
+        let mut writers = Vec::new();
+        for number in order.repeat(2) {
+            let (cluster, response) = answers[usize::from(number) - 1];
+            self.answer_in(cluster, number, response);
+            writers.push(self.writer());
+        }
+        writers
+    }
+}
+
+#[test]
+fn a_new_identity_is_followed_alone_and_yields_to_the_old_leader_with_a_larger_cluster() {
+    for order in ORDERS {
+        let mut test = with_n3_alone_in_cluster_b();
+        test.answer_in("a", 1, Leader(Some(5)));
+        assert_eq!(test.writer(), Some(3), "as many servers");
+        let answers = [
+            ("a", Leader(Some(5))),
+            ("a", Replica(Some(5))),
+            ("b", Leader(Some(1))),
+        ];
+        test.answer_in_order(order, answers);
+        assert_eq!(test.writer(), Some(1), "{order:?}");
+    }
+}
+
+#[test]
+fn servers_that_hold_an_election_with_their_old_data_do_not_displace_a_restored_leader() {
+    for order in ORDERS {
+        let answers = [
+            ("a", Replica(Some(6))),
+            ("a", Leader(Some(6))),
+            ("b", Leader(Some(1))),
+        ];
+        let writers = with_n3_alone_in_cluster_b().answer_in_order(order, answers);
+        assert_eq!(writers, [Some(3); 6], "{order:?}");
+    }
 }
 
 /// As release 0.3.0 has written it after a failover from n1 to n2. It drops the term of a silent server.
@@ -438,16 +503,30 @@ fn the_leader_is_checked_as_soon_as_a_stranger_appears() {
 
 #[test]
 fn a_new_cluster_on_most_hosts_only_gets_the_writes_when_the_old_leader_stops() {
-    let mut test = in_cluster_a();
-    test.answer_in("b", 2, Leader(Some(1)));
-    for _ in 0..3 {
-        test.answer_in("a", 1, Leader(Some(5)));
+    let answers = [
+        ("a", Leader(Some(5))),
+        ("b", Leader(Some(1))),
+        ("b", Replica(Some(1))),
+    ];
+    for order in ORDERS {
+        let mut test = in_cluster_a();
+        for unix_ms in [1000, 2000, 3000] {
+            test.save_record(unix_ms);
+            let writers = test.answer_in_order(order, answers);
+            assert_eq!(writers, [Some(1); 6], "{order:?}");
+            test.now += SETTLE_TIME;
+        }
+        test.fail(1, Refused);
         test.answer_in("b", 2, Leader(Some(1)));
-        test.answer_in("b", 3, Replica(Some(1)));
-        assert_eq!(test.writer(), Some(1));
-        test.now += SETTLE_TIME;
+        assert_eq!(test.writer(), Some(2), "{order:?}");
     }
-    test.fail(1, Refused);
+}
+
+#[test]
+fn one_missed_check_of_the_old_leader_does_not_give_a_new_cluster_the_writes() {
+    let mut test = in_cluster_a();
+    test.answer(1, Timeout, |_| ());
+    test.answer_in("b", 3, Replica(Some(1)));
     test.answer_in("b", 2, Leader(Some(1)));
-    assert_eq!(test.writer(), Some(2));
+    assert_eq!(test.writer(), Some(1));
 }
