@@ -5,6 +5,7 @@
 //! the installed tables into the desired ones. The `shell` must apply each plan completely, because
 //! the agent assumes that it was applied.
 
+mod causes;
 mod checks;
 mod close_rules;
 pub(crate) mod drain_policy;

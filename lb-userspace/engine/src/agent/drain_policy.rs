@@ -4,15 +4,13 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use lb_common::tables::target::TargetId;
-use lb_config::{AdminState, Algorithm, ConnectionAction, Evidence, Route, Service, words};
+use lb_config::{Route, Service, words};
 
 use crate::agent::Agent;
-use crate::event::Role;
+use crate::agent::causes::Target;
 use crate::fate::{self, Cause, DrainPolicy, Fate, Row, Situation};
 use crate::pool::Pool;
-use crate::pool::member::Member;
-use crate::pool::route::{self, RouteCandidate, Usability};
-use crate::verdict::{Link, Reason};
+use crate::pool::route::Usability;
 
 words! {
     /// Why the connections of a target are reset.
@@ -90,7 +88,7 @@ impl Agent {
         };
         let mut servers = pool.members.iter().map(|member| member.server.address);
         match servers.position(|server| service.server_address(server) == target.server) {
-            Some(index) => self.find_causes(id, service, pool, index, &mut situation),
+            Some(index) => Target::new(self, id, service, pool, index).find_causes(&mut situation),
             None => self.find_causes_after_removal(id, service, pool, &mut situation),
         }
         let end_of_pause = service.pause.and_then(|pause| pause.reset_at);
@@ -120,108 +118,6 @@ impl Agent {
         }
     }
 
-    /// Adds the causes of the target `id`, whose server has this `index` in the pool.
-    fn find_causes(
-        &self,
-        id: TargetId,
-        service: &Service,
-        pool: &Pool,
-        index: usize,
-        situation: &mut Situation,
-    ) {
-        let candidates = candidates_for_open_connections(service, pool);
-        let (member, candidate) = (&pool.members[index], candidates[index]);
-        let needs_leader = service.route == Route::Leader;
-        // It may still turn out to be in the right cluster.
-        if member.verdict.is_provisional
-            && candidate.role != Role::Leader
-            && !needs_leader
-            && member.admin() == AdminState::Ready
-            && member.phase.is_up()
-        {
-            return;
-        }
-        // The tables of the previous agent do not show a leader that was drained or paused.
-        let may_lead = pool.leader().is_none()
-            && pool.is_starting()
-            && !member.verdict.has_lost()
-            && (member.server.drain.is_some() || service.pause.is_some());
-        let is_replaced = situation.has_successor && pool.is_deposed(member);
-        situation.down = why_down(service, pool, member, is_replaced);
-        let (is_down, causes) = (situation.down.is_some(), &mut situation.causes);
-        if needs_leader && candidate.role != Role::Leader && !may_lead {
-            causes.push(Cause::NotLeader);
-        }
-        if !needs_leader && is_replaced && !is_down {
-            // After an election, the former leader follows its successor within a moment.
-            if pool.evidence() != Some(Evidence::Election) {
-                causes.push(Cause::Replaced);
-            } else if member.verdict.has_lost() && service.on_change == ConnectionAction::MoveIdle {
-                causes.push(Cause::CutOff);
-            }
-        }
-        let works = member.phase.is_up() && member.verdict.usability == Usability::Up;
-        if works && !is_down && !may_lead {
-            causes.extend(self.flaw(id, service, member, index, candidates));
-        }
-        // A rival of the leader also has the wrong role, and still has it if it gets the writes.
-        let claims = (member.answer.as_ref()).is_some_and(|it| it.report.role == Role::Leader);
-        if claims && causes.contains(&Cause::Lags) {
-            causes.push(Cause::Unsuited);
-        }
-        let lags = causes.contains(&Cause::Lags)
-            || situation.down == Some(Cause::Lags) && service.on_down.is_none();
-        let moves_idle = service.on_change == ConnectionAction::MoveIdle && situation.reports_work;
-        if lags && moves_idle && pool.is_over_limit(member) {
-            causes.insert(0, Cause::OverLimit);
-        }
-        if !needs_leader && !is_down && is_disconnected_alone(pool, member) {
-            causes.push(Cause::Disconnected);
-        }
-        if member.admin() == AdminState::Drain || candidate.usability == Usability::Draining {
-            let timeout = service.drain_timeout;
-            causes.push(match member.server.drain {
-                // The time of `lb drain` counts from the command, even across a restart of the agent.
-                Some(drain) => Cause::Drained(drain.since + drain.deadline.unwrap_or(timeout)),
-                None => Cause::Removed(timeout),
-            });
-        }
-    }
-
-    /// Returns why `service` prefers other servers to a working one, apart from a drain or its weight.
-    /// `None`: the reason is temporary, such as a missing network route.
-    fn flaw(
-        &self,
-        id: TargetId,
-        service: &Service,
-        member: &Member,
-        index: usize,
-        mut candidates: Vec<RouteCandidate>,
-    ) -> Option<Cause> {
-        let is_withheld = candidates[index].usability != Usability::Up;
-        candidates[index].usability = Usability::Up;
-        let candidate = &candidates[index];
-        let is_usable =
-            route::select_servers(service.route, &candidates).contains(&candidate.server);
-        // The same server may get the new connections on another path.
-        let spec = self.planner.spec(&service.listen);
-        let mut servers = spec.into_iter().flat_map(|spec| &spec.servers);
-        let is_replaced = service.algorithm == Algorithm::First
-            && servers.any(|it| it.usable && it.server != service.server_address(candidate.server));
-        // Only another balancer or a previous agent can have seen it fail.
-        let is_faultless = service.on_change == ConnectionAction::Move
-            && self.is_replaced_without_fault(service, id, member);
-        if is_replaced && member.is_demoted() {
-            Some(Cause::Demoted)
-        } else if !is_usable && candidate.is_outdated {
-            Some(Cause::Lags)
-        } else if !is_usable || is_replaced && !is_faultless && !is_withheld {
-            Some(Cause::Unsuited)
-        } else {
-            None
-        }
-    }
-
     /// Returns true if new connections of `service` reach a server that is more than a last resort.
     fn has_good_target(&self, service: &Service, pool: &Pool) -> bool {
         let serving = self.services.serving(&service.listen).into_iter().flatten();
@@ -234,53 +130,4 @@ impl Agent {
                     && !candidate.rejects_clients
             })
     }
-}
-
-/// Returns why a server is DOWN or in MAINT.
-fn why_down(service: &Service, pool: &Pool, member: &Member, is_replaced: bool) -> Option<Cause> {
-    match member.usability() {
-        Usability::Down => {}
-        Usability::Maint => return Some(Cause::Down(Row::Drained)),
-        _ => return None,
-    }
-    let only_lags = service.route != Route::Leader && pool.only_lags(member);
-    Some(match member.sole_failure() {
-        None if member.verdict.usability == Usability::Down => Cause::Down(Row::Lost),
-        None => Cause::Down(Row::Unfit),
-        Some(_) if is_replaced => Cause::Down(Row::Lost),
-        Some(row) if member.fails_with_all => Cause::AllFail(row),
-        // Outside of a cluster, `lb` knows too little to wait.
-        Some(row) if !pool.is_cluster() => Cause::Down(row),
-        Some(Row::TurnsAway) => Cause::TurnsAway,
-        Some(Row::Silent) if pool.is_raft() => Cause::SilentInRaft,
-        Some(Row::Silent) => Cause::Silent,
-        Some(Row::Unfit) if only_lags => Cause::Lags,
-        Some(Row::Unfit) => Cause::Unfit,
-        Some(row) => Cause::Down(row),
-    })
-}
-
-/// Returns the servers without the states that only stop new connections: an open circuit breaker,
-/// and a doubt about the leader's role.
-fn candidates_for_open_connections(service: &Service, pool: &Pool) -> Vec<RouteCandidate> {
-    let mut candidates = pool.candidates_with(|member| member.may_pass_test_of(service));
-    for candidate in &mut candidates {
-        candidate.is_last_choice = false;
-        if candidate.suspect_leader
-            && (candidate.usability != Usability::Down || service.on_down.is_none())
-        {
-            candidate.role = Role::Leader;
-        }
-    }
-    candidates
-}
-
-/// Returns true if a replica receives no data from a working leader. If none of several replicas
-/// does, the fault is more likely the leader's, so their sessions are not moved to it.
-fn is_disconnected_alone(pool: &Pool, member: &Member) -> bool {
-    let mut reasons = pool.members.iter().map(|member| &member.verdict.reason);
-    member.verdict.reason == Reason::Follows(Link::Disconnected)
-        && pool.is_working()
-        && (pool.members.len() <= 2
-            || reasons.any(|reason| *reason == Reason::Follows(Link::Current)))
 }
