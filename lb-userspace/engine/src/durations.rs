@@ -17,7 +17,7 @@ pub const RAFT_SILENCE: Duration = Duration::from_secs(2);
 /// spike of lag end sooner.
 pub const GRACE_TIME: Duration = Duration::from_secs(20);
 
-/// How long a replica may be over its limit of lag until its idle sessions are closed.
+/// How long a replica may be over its limit of lag until its idle sessions move to another replica.
 pub const LAG_TIME: Duration = Duration::from_secs(5);
 
 /// The longest time that a lagging server's client gets to read an answer from its receive buffer. The

@@ -76,6 +76,7 @@ const PROCEDURES: &[(&str, &[System], Files, &str)] = &[
     ("old leader returns with a replica", ROLES, Usual, "2 Crash 0, FAILOVER, 5 Stop 1, 5 StartAll 0"),
     ("new cluster starts beside the leader", IDENTITIES, Only(""), "2 BuildBeside 0, 10 StartAll 0, 15 CutOver 0"),
     ("new cluster appears between two checks", IDENTITIES, Only(""), "2 BuildBeside 1 + 0 StartAll 0, 15 CutOver 0"),
+    ("spike of lag on all replicas", &[Postgresql], Only(""), "2 Lag 0 + 0 Lag 1"),
 ];
 
 const FAULTS: [(&str, &str); 8] = [

@@ -131,13 +131,15 @@ impl<'a> Target<'a> {
     }
 
     /// Returns true if idle sessions may leave a lagging replica early. The lag must be measured, and the
-    /// server must report its sessions, so that a spike cuts no transaction.
+    /// server must report its sessions, so that a spike cuts no transaction. Another replica must take
+    /// them: on the leader, a pool in use would stay for good, because it is never silent for long.
     fn is_over_limit(&self, situation: &Situation, flaw: Option<Cause>) -> bool {
         // With `on_down`, that setting decides about a server that is DOWN.
         let is_down_by_lag = situation.down == Some(Cause::Lags) && self.service.on_down.is_none();
         let lags = flaw == Some(Cause::Lags) || is_down_by_lag;
         lags && self.service.on_change == ConnectionAction::MoveIdle
             && situation.reports_work
+            && situation.has_other_replica
             && self.pool.is_over_limit(self.member)
     }
 

@@ -8,9 +8,10 @@ use lb_config::{Route, Service, words};
 
 use crate::agent::Agent;
 use crate::agent::causes::Target;
+use crate::event::Role;
 use crate::fate::{self, Cause, DrainPolicy, Fate, Row, Situation};
 use crate::pool::Pool;
-use crate::pool::route::Usability;
+use crate::pool::route::{RouteCandidate, Usability};
 
 words! {
     /// Why the connections of a target are reset.
@@ -81,8 +82,10 @@ impl Agent {
         if self.has_lost_path(service, target) {
             return vec![Cause::LostPath.default_fate()];
         }
+        let successors = self.successors(service, pool);
         let mut situation = Situation {
-            has_successor: self.has_good_target(service, pool),
+            has_successor: !successors.is_empty(),
+            has_other_replica: successors.iter().any(|server| server.role == Role::Replica),
             reports_work: self.reports_work(id),
             ..Situation::default()
         };
@@ -118,16 +121,20 @@ impl Agent {
         }
     }
 
-    /// Returns true if new connections of `service` reach a server that is more than a last resort.
-    fn has_good_target(&self, service: &Service, pool: &Pool) -> bool {
+    /// Returns the servers that get new connections of `service`, and are more than a last resort.
+    fn successors(&self, service: &Service, pool: &Pool) -> Vec<RouteCandidate> {
         let serving = self.services.serving(&service.listen).into_iter().flatten();
         let targets = serving.filter_map(|id| self.installed.targets.get(id));
         let servers: BTreeSet<SocketAddr> = targets.map(|target| target.server).collect();
-        !servers.is_empty()
-            && pool.route_candidates().iter().any(|candidate| {
-                servers.contains(&service.server_address(candidate.server))
-                    && !candidate.is_last_choice
-                    && !candidate.rejects_clients
-            })
+        if servers.is_empty() {
+            return Vec::new();
+        }
+        let mut candidates = pool.route_candidates();
+        candidates.retain(|candidate| {
+            servers.contains(&service.server_address(candidate.server))
+                && !candidate.is_last_choice
+                && !candidate.rejects_clients
+        });
+        candidates
     }
 }

@@ -30,6 +30,8 @@ pub(crate) struct Situation {
     pub(crate) causes: Vec<Cause>,
     /// True if new connections reach a server that is more than a last choice.
     pub(crate) has_successor: bool,
+    /// True if such a server is a replica.
+    pub(crate) has_other_replica: bool,
     /// True if the server can be asked for its running work.
     pub(crate) reports_work: bool,
 }

@@ -63,7 +63,7 @@ pub(crate) enum Cause {
     TurnsAway,
     Silent,
     SilentInRaft,
-    /// Its measured lag is over the limit. This comes in addition to `Lags`.
+    /// Its measured lag is over the limit, and another replica gets the reads. This comes in addition to `Lags`.
     OverLimit,
     /// Its data is too old for the service.
     Lags,

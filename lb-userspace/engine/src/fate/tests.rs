@@ -21,6 +21,7 @@ fn situation(down: Option<Cause>, causes: &[Cause]) -> Situation {
         down,
         causes: causes.to_vec(),
         has_successor: true,
+        has_other_replica: true,
         reports_work: true,
     }
 }

@@ -10,7 +10,7 @@ use crate::{Time, seconds};
 
 /// Readers stay at least this long while another server gets the new ones.
 const GRACE: Duration = seconds(20);
-/// The same for the sessions that a server over its limit of lag calls idle.
+/// The same for the sessions that a server over its limit of lag calls idle, if they move to a replica.
 const LAG_TIME: Duration = seconds(5);
 
 /// The open connections for reads to one server.
@@ -21,7 +21,7 @@ struct Connections {
     replaced_since: Option<Time>,
     /// When the server last was the leader, lagged, or was a backup server.
     last_unsuited: Option<Time>,
-    /// When the server last lagged, if it reports its sessions.
+    /// When the server last lagged, if it reports its sessions, and a replica got the new ones.
     last_lag: Option<Time>,
     /// Since when a running agent has had a reason to move them.
     due_since: Option<Time>,
@@ -65,6 +65,8 @@ impl Readers {
                 && upstream.is_some_and(|leader| servers.is_true_leader(leader))
         };
         let can_move = view.running_since.is_some() && targets.iter().any(is_good);
+        let is_current_replica = |&host: &Host| !is_unsuited(servers, host);
+        let has_replica = targets.iter().any(is_current_replica);
         let mut stranded = None;
         for (&host, open) in &mut self.0 {
             let is_replaced = !targets.is_empty() && !targets.contains(&host);
@@ -81,7 +83,7 @@ impl Readers {
             open.replaced_since = open.replaced_since.or(Some(now)).filter(|_| is_replaced);
             open.last_unsuited = may_move.then_some(now).or(open.last_unsuited);
             let lags = is_unsuited && servers.lists_sessions && servers.word(host).is_lagging;
-            open.last_lag = lags.then_some(now).or(open.last_lag);
+            open.last_lag = (lags && has_replica).then_some(now).or(open.last_lag);
             let is_closed = view.closes.contains(&(Service::Read, host, Work::Idle));
             open.due_since = open
                 .due_since

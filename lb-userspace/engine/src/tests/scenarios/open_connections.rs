@@ -273,15 +273,49 @@ fn without_roles_connections_only_outlast_a_failure_of_all_servers() {
     }
 }
 
+/// Returns an agent with a limit of lag, whose servers report their sessions.
+fn start_with_login() -> TestAgent {
+    let with_login = "[pool.db]\nsystem = 'postgresql'\nserver = ['10.0.0.1']\nlogin.user = 'lb'\n\
+        [service.db]\nlisten = '*:5000'\npool = 'db'\nroute = 'leader'";
+    let database = Config::parse(with_login).unwrap().pools["db"].clone();
+    let mut test = start(Claim);
+    for number in [2, 3] {
+        test.handle(with_lag(
+            checked(test.now, number, Replica(Some(5))),
+            Some(0),
+        ));
+    }
+    let mut config = test.agent.config().clone();
+    limit_lag(&mut config);
+    let pool = config.pools.get_mut("kv").unwrap();
+    (pool.sessions, pool.check) = (database.sessions, database.check);
+    pool.check.interval = Duration::from_mins(5);
+    test.configure(config);
+    test
+}
+
+#[test]
+fn idle_sessions_only_leave_early_for_another_replica() {
+    for (fault_of_n3, second) in [
+        (None, 5),
+        (Some(OVER_LIMIT), 20),
+        (Some(plain(Refused)), 20),
+    ] {
+        let mut test = start_with_login();
+        if let Some(fault) = fault_of_n3 {
+            test.suffer(3, fault, 3);
+        }
+        let closed = test.second_of_close(2, OVER_LIMIT, SessionState::Idle);
+        assert_eq!(closed, Some(second));
+    }
+}
+
 #[test]
 fn only_idle_sessions_leave_early_and_only_a_replica_over_its_limit() {
     const DISCONNECTED: Fault = (Replica(Some(5)), |it| {
         let role = it.role.as_mut().unwrap();
         (role.lag, role.is_disconnected) = (Some(0), true);
     });
-    let with_login = "[pool.db]\nsystem = 'postgresql'\nserver = ['10.0.0.1']\nlogin.user = 'lb'\n\
-        [service.db]\nlisten = '*:5000'\npool = 'db'\nroute = 'leader'";
-    let database = Config::parse(with_login).unwrap().pools["db"].clone();
     let states = [
         SessionState::Idle,
         SessionState::Unknown,
@@ -292,22 +326,7 @@ fn only_idle_sessions_leave_early_and_only_a_replica_over_its_limit() {
         (DISCONNECTED, [Some(20), Some(20), None]),
         (STOPPED, [Some(22), Some(22), None]),
     ] {
-        let closed = states.map(|state| {
-            let mut test = start(Claim);
-            for number in [2, 3] {
-                test.handle(with_lag(
-                    checked(test.now, number, Replica(Some(5))),
-                    Some(0),
-                ));
-            }
-            let mut config = test.agent.config().clone();
-            limit_lag(&mut config);
-            let pool = config.pools.get_mut("kv").unwrap();
-            (pool.sessions, pool.check) = (database.sessions.clone(), database.check.clone());
-            pool.check.interval = Duration::from_mins(5);
-            test.configure(config);
-            test.second_of_close(2, fault, state)
-        });
+        let closed = states.map(|state| start_with_login().second_of_close(2, fault, state));
         assert_eq!(closed, seconds);
     }
 }
