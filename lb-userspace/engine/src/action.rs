@@ -126,6 +126,15 @@ pub enum Notice {
         /// How long the pool has been without a leader, if known.
         leaderless_time: Option<Duration>,
     },
+    /// A replica has long received nothing from the working leader, or receives data again.
+    Replication {
+        /// Pool of the server.
+        pool: PoolName,
+        /// The replica.
+        server: ServerName,
+        /// True if it receives data again.
+        is_connected: bool,
+    },
     /// A problem has occurred or changed, or is solved.
     Problem {
         /// What has the problem.
@@ -216,6 +225,7 @@ impl Notice {
                 ..
             } => matches!(state, ServerState::Down) && !*only_follows,
             Self::Leader { to, .. } => to.is_none(),
+            Self::Replication { is_connected, .. } => !*is_connected,
             Self::Problem { problem, .. } => problem.is_some(),
             Self::Service { state, .. } => matches!(state, ServiceState::NoTarget),
             Self::TablesFull { .. } | Self::Cluster { .. } => true,
@@ -272,6 +282,15 @@ impl fmt::Display for Notice {
                     None => Ok(()),
                 }
             }
+            Self::Replication {
+                pool,
+                server,
+                is_connected: true,
+            } => write!(out, "server {pool}/{server} replicates again"),
+            Self::Replication { pool, server, .. } => write!(
+                out,
+                "server {pool}/{server} receives no data from the leader: check its replication"
+            ),
             Self::Problem { source, problem } => match (source, problem) {
                 (ProblemSource::Leader(pool), Some(problem)) => {
                     write!(out, "pool {pool}: {problem}")

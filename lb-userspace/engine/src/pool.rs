@@ -12,6 +12,7 @@ pub(crate) mod member;
 mod membership;
 mod observed;
 mod rejections;
+mod replication;
 pub(crate) mod route;
 pub(crate) mod suspicion;
 #[cfg(test)]
@@ -40,7 +41,7 @@ use crate::server::health::{Phase, Thresholds};
 use crate::server::slow_start::SlowStart;
 use crate::server::stalls::{REPORT_DELAY_MAX, Stalls};
 use crate::verdict::answer::{Age, Answer};
-use crate::verdict::{Link, Reason, SETTLE_TIME, Usability};
+use crate::verdict::{Link, Reason, Usability};
 
 /// Servers of one pool.
 #[derive(Clone, Debug)]
@@ -207,9 +208,18 @@ impl Pool {
 
     /// Returns the servers as input for the route selection.
     pub fn route_candidates(&self) -> Vec<RouteCandidate> {
+        let has_connected_replica = self.has_connected_replica();
         let candidates = self.members.iter().map(|member| {
             let verdict = &member.verdict;
             let is_last_resort = member.is_last_resort;
+            let has_poor_link = match verdict.reason {
+                // A short interruption is no reason to send all readers to the leader.
+                Reason::Follows(Link::Disconnected) => {
+                    has_connected_replica || !self.is_reconnecting(member)
+                }
+                Reason::Follows(Link::OtherSite) => true,
+                _ => false,
+            };
             RouteCandidate {
                 server: member.server.address,
                 usability: member.usability(),
@@ -221,10 +231,7 @@ impl Pool {
                 is_last_choice: member.circuit.is_tripped()
                     || member.server.is_leaving
                     || member.is_demoted()
-                    || matches!(
-                        verdict.reason,
-                        Reason::Follows(Link::Disconnected | Link::OtherSite)
-                    ),
+                    || has_poor_link,
                 backup: member.server.backup || is_last_resort,
                 rejects_clients: member.suspicion.rejects_clients() || member.is_full() || member.proof == Proof::Presumed,
                 awaits_election: self.leadership.awaits_election,
@@ -270,16 +277,6 @@ impl Pool {
         self.only_lags(member)
             && member.present_role().is_some_and(|it| it.lag > Some(0))
             && word.is_none_or(|word| word.claim.role != Role::Leader)
-    }
-
-    /// Returns true if a replica has had no link to the working leader for longer than it needs to
-    /// connect again after a failover.
-    pub(crate) fn is_long_disconnected(&self, member: &Member, now: Instant) -> bool {
-        let is_lasting =
-            |answer: &Answer| answer.report.is_disconnected && now >= answer.since + SETTLE_TIME;
-        member.verdict.reason == Reason::Follows(Link::Disconnected)
-            && self.is_working()
-            && member.answer.as_ref().is_some_and(is_lasting)
     }
 
     /// Returns true if the cluster's complete list lacks a server of the file.

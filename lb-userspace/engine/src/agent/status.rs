@@ -295,7 +295,7 @@ impl Agent {
                 (status.role, status.lagging) = (Role::Replica, true);
             }
             status.is_removed = pool.has_removed(member);
-            status.is_disconnected = pool.is_long_disconnected(member, now);
+            status.is_disconnected = pool.is_long_disconnected(member);
             status.refusal = pool.refusal(index);
             status.warmth = pool.slow_start_percent(member);
             let address = member.server.address.ip();

@@ -10,6 +10,7 @@ use crate::action::{Action, CheckInterval};
 use crate::durations::FAILURE_TIME;
 use crate::event::{CheckReport, Outcome, Role, RoleReport};
 use crate::fate::Row;
+use crate::pool::replication::Replication;
 use crate::pool::suspicion::{Suspicion, row_of_failure};
 use crate::server::agent_check::{AgentCheckState, OperationalState};
 use crate::server::circuit::Circuit;
@@ -78,6 +79,7 @@ pub struct Member {
     pub(crate) has_restarted: bool,
     pub(crate) former_source: Option<FormerSource>,
     pub(crate) company: Company,
+    pub(crate) replication: Replication,
     /// True if the pool's names have moved away from its cluster.
     pub(crate) is_left_behind: bool,
     /// What its cluster allows for it.
@@ -150,6 +152,7 @@ impl Member {
             has_restarted: false,
             former_source: None,
             company: Company::default(),
+            replication: Replication::Unknown,
             is_left_behind: false,
             verdict: Verdict::NONE,
             is_last_resort: false,

@@ -177,7 +177,8 @@ pub(crate) enum Link {
     Current,
     /// It follows a server that `lb` cannot judge. It gets reads, as from a plain balancer.
     Unproven,
-    /// It receives nothing, as for a moment after each failover. It is the last choice for reads.
+    /// It receives nothing, as for a moment after each failover. It is the last choice for reads, unless
+    /// it may connect again, and no other replica can take them.
     Disconnected,
     /// It follows a former leader, or has its own history. It gets no reads.
     OtherHistory,

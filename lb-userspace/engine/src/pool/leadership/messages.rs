@@ -105,6 +105,10 @@ impl Pool {
                     None,
                 );
             }
+            Reason::Follows(Link::Disconnected) if self.is_reconnecting(member) => {
+                let reason = "has just lost its connection to the leader, and may connect again";
+                return (reason.to_owned(), None);
+            }
             Reason::Follows(Link::Disconnected) => (
                 "receives nothing from the leader, so it is the last choice for reads".to_owned(),
                 "check its replication".to_owned(),

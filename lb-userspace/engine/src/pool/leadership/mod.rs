@@ -46,7 +46,7 @@ pub(crate) struct Leadership {
     previous_writer: Option<SocketAddr>,
     /// See [`Case::told_at`].
     told_at: Option<Instant>,
-    /// True if a claim is refused, so time alone can change a verdict.
+    /// True if a claim is refused or a replica may connect again, so time alone can change a result.
     is_contested: bool,
     pub(super) sentinels: Sentinels,
     pub(crate) vote: Option<Vote>,
@@ -197,6 +197,8 @@ impl Pool {
         if has_new_doubt {
             self.leadership.changed_at = now;
         }
+        let awaits_replica = self.update_replication(now, actions);
+        self.leadership.is_contested |= awaits_replica;
         let has_lost_leader =
             self.has_roles() && previous.is_some() && self.leadership.selected.is_none();
         if self.has_roles() {

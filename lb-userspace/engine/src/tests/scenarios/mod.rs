@@ -2,6 +2,7 @@
 
 mod backup_and_slow_start;
 mod clusters;
+mod disconnected_replicas;
 mod discovery;
 mod first_algorithm;
 mod health;

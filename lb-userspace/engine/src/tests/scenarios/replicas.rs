@@ -110,22 +110,3 @@ fn replicas_forward_writes_if_no_election_brings_a_leader() {
     assert_eq!(reset_targets(&test.check(2, Leader(Some(6)))), []);
     assert_eq!(test.writer(), Some(2));
 }
-
-#[test]
-fn the_status_warns_about_a_replica_that_stays_disconnected() {
-    let mut test = TestAgent::with_leader(super::clusters::config_with(lb_config::Evidence::Lock));
-    for (checks, warns) in [(1, false), (100, true)] {
-        for _ in 0..checks {
-            test.answer(2, Replica(Some(5)), |report| {
-                report.role.as_mut().unwrap().is_disconnected = true
-            });
-        }
-        assert_eq!(test.targets(READ), [3]);
-        let concerns = test.concerns();
-        assert_eq!(
-            concerns.contains("No data from the leader reaches n2"),
-            warns,
-            "{concerns}"
-        );
-    }
-}

@@ -119,6 +119,11 @@ pub(super) fn write_servers(response: &mut Response, status: &Status) {
         |(_, server)| server.lag.map(Value::Integer),
     );
     group.gauge(
+        "lb_server_disconnected",
+        "1 if the server is a replica that receives nothing from the working leader. Only for pools with roles.",
+        |(pool, server)| integer(server.is_disconnected).filter(|_| pool.has_roles),
+    );
+    group.gauge(
         "lb_server_unreachable",
         "1 if packets cannot reach the server, independent of its checks.",
         |(_, server)| integer(server.unreachable.is_some()),
