@@ -277,9 +277,11 @@ fn fix_for_code(code: Option<CheckCode>, first_code: Option<CheckCode>, address:
                 Some(CheckCode::TlsTimeout | CheckCode::AnswerTimeout)
             ) =>
         {
-            "At first, it accepted connections but did not answer: it hangs, and its accept \
-             queue is full now."
-                .to_owned()
+            // A check that keeps its connection gets no answer from a dead host, either.
+            format!(
+                "At first, an open connection got no answer, and now {address} accepts none: either \
+                 the host or its network is down, or the server hangs with a full accept queue."
+            )
         }
         Some(CheckCode::ConnectFailed) => {
             format!("No process listens at {address}: start the server, or check its log.")

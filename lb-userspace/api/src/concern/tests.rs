@@ -216,8 +216,9 @@ fn a_hanging_server_is_not_reported_as_a_network_problem() {
     );
     assert_eq!(
         messages[1],
-        "soon: n1 of kv is DOWN: L4TOUT, Connection refused; first failure: L7TOUT. At first, it \
-         accepted connections but did not answer: it hangs, and its accept queue is full now."
+        "soon: n1 of kv is DOWN: L4TOUT, Connection refused; first failure: L7TOUT. At first, an \
+         open connection got no answer, and now 10.0.0.1:8008 accepts none: either the host or its \
+         network is down, or the server hangs with a full accept queue."
     );
 }
 
