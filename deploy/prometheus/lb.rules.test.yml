@@ -69,7 +69,7 @@ tests:
           - exp_labels: { severity: critical, job: lb, instance: a }
             exp_annotations:
               summary: "a: the agent of lb does not answer"
-              description: "Connections are still forwarded, but leader changes and failed servers are not noticed. Check `systemctl status lb` and the log."
+              description: "After a crash, the kernel path still forwards, but the proxy serves no connections. Leader changes and failed servers are not noticed. Check `systemctl status lb` and the log."
       - eval_time: 4m
         alertname: LbAgentUnhealthy
         exp_alerts:
@@ -118,7 +118,7 @@ tests:
           - exp_labels: { severity: warning, job: lb, instance: c }
             exp_annotations:
               summary: "c: the agent of lb has started 3 times in 15 minutes"
-              description: "Connections are not affected. The log of the agent shows why it stops."
+              description: "Each crash ends the connections of the proxy; those of the kernel path continue. The log of the agent shows why it stops."
 
   - name: a balancer has lost one peer and disagrees with two, and another cannot replicate all connections
     interval: 10s

@@ -13,7 +13,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: the agent of lb does not answer"
-          description: "Connections are still forwarded, but leader changes and failed servers are not noticed. Check `systemctl status lb` and the log."
+          description: "After a crash, the kernel path still forwards, but the proxy serves no connections. Leader changes and failed servers are not noticed. Check `systemctl status lb` and the log."
 
       - alert: LbProblem # clients cannot reach the VIPs because of a problem on the balancer
         expr: lb_problems > 0
@@ -68,7 +68,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: the agent of lb has started {{ $value }} times in 15 minutes"
-          description: "Connections are not affected. The log of the agent shows why it stops."
+          description: "Each crash ends the connections of the proxy; those of the kernel path continue. The log of the agent shows why it stops."
 
       - alert: LbNoLeader # a pool has no leader, and writes fail
         expr: lb_pool_has_leader == 0
