@@ -47,6 +47,7 @@ fn the_newer_of_two_postgresql_primaries_gets_the_writes() {
         );
     }
     check_lag(&site);
+    check_connecting_receiver(&site);
 
     // Promote the standby while the old primary is still running. The old primary continues to
     // accept writes, which would be lost.
@@ -97,6 +98,32 @@ fn check_lag(site: &Comparison) {
         run(2, "SELECT pg_reload_conf();");
         site.expect_nodes_through(address::VIP, READ, &[reader]);
     }
+}
+
+/// PostgreSQL 19 lists a WAL receiver that does not reach its primary. For the user of the checks, a view
+/// with that answer hides the real one, so the test also runs with older versions.
+fn check_connecting_receiver(site: &Comparison) {
+    let run = |statements: &str| Postgresql.administer(&site.lab, 1, statements).unwrap();
+    run("CREATE SCHEMA newer; \
+        CREATE VIEW newer.pg_stat_wal_receiver AS SELECT 'connecting' AS status, 1 AS received_tli; \
+        GRANT USAGE ON SCHEMA newer TO lb; GRANT SELECT ON newer.pg_stat_wal_receiver TO lb;");
+    for (setting, reader, message) in [
+        (
+            "SET search_path = newer, pg_catalog, public",
+            1,
+            "receives no data from the leader",
+        ),
+        ("RESET search_path", 2, "replicates again"),
+    ] {
+        // Unlike a setting of the role, this also applies to the open session of the checks.
+        let change = format!("ALTER SYSTEM {setting};");
+        for statement in [&change, "SELECT pg_reload_conf();"] {
+            Postgresql.administer(&site.lab, 2, statement).unwrap();
+        }
+        site.balancer.expect_log(message);
+        site.expect_nodes_through(address::VIP, READ, &[reader]);
+    }
+    run("DROP SCHEMA newer CASCADE;");
 }
 
 /// Turns off the primary, node 2, and promotes node 1.
