@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 
 use crate::durations::{HOLD_TIME, REQUEST_TIME};
 
+/// The time in which a pool works off the requests that have waited during a hold.
+const RECOVERY_TIME: Duration = Duration::from_secs(2);
+
 /// How long to hold new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
@@ -57,11 +60,19 @@ impl HoldPlan {
         (!has_long_work && now >= self.not_before && has_time).then_some(Hold::AtMost(HOLD_TIME))
     }
 
-    /// Records that work has outlasted a hold. Such work has until the deadline, but must not stall
-    /// the other clients again and again: with the default deadline, only the last hold follows.
+    /// Records that connections have outlasted a hold.
     pub fn record_failure(&mut self, now: Instant) {
-        self.not_before = now + HOLD_TIME * (8 << self.failures.min(16));
-        (self.failures, self.long_from) = (self.failures + 1, None);
+        let wait = match self.failures {
+            // The closed clients of a pool wait, so its last connections get all requests, and are
+            // never idle. That is chance, and the next hold is likely to succeed.
+            0 => RECOVERY_TIME,
+            // Work that outlasts each hold has until the deadline, but must not stall the other
+            // clients again and again.
+            failures => HOLD_TIME * (8 << failures.min(16)),
+        };
+        self.not_before = now + wait;
+        self.failures += 1;
+        self.long_from = None;
     }
 }
 
@@ -121,6 +132,12 @@ mod tests {
             );
         }
         assert_eq!(holds(3000, |_| vec![]).len(), 6);
-        assert_eq!(holds(60, |_| vec![]), [(0, 14), (46, 60)]);
+    }
+
+    #[test]
+    fn a_failed_hold_is_repeated_soon_unless_its_work_goes_on() {
+        assert_eq!(holds(60, |_| vec![]), [(0, 14), (22, 36), (46, 60)]);
+        let begins_in_the_hold = |step| Vec::from_iter((step > 0).then_some(1));
+        assert_eq!(holds(60, begins_in_the_hold), [(0, 14), (46, 60)]);
     }
 }
