@@ -130,6 +130,14 @@ impl<'a> Target<'a> {
             && self.service.on_change == ConnectionAction::MoveIdle
     }
 
+    /// Returns true if readers are on a leader that an election has replaced. If it has last reported no
+    /// role, it may have voted for its successor, whose answer has only arrived before its own.
+    fn may_follow_soon(&self, situation: &Situation) -> bool {
+        !self.needs_leader()
+            && self.is_former_leader(situation)
+            && self.pool.evidence() == Some(Evidence::Election)
+    }
+
     /// Returns true if idle sessions may leave a lagging replica early. The lag must be measured, and the
     /// server must report its sessions, so that a spike cuts no transaction. Another replica must take
     /// them: on the leader, a pool in use would stay for good, because it is never silent for long.
@@ -235,6 +243,7 @@ impl<'a> Target<'a> {
         Some(match member.sole_failure() {
             None if member.verdict.usability == Usability::Down => Cause::Down(Row::Lost),
             None => Cause::Down(Row::Unfit),
+            Some(Row::Unfit) if self.may_follow_soon(situation) => Cause::CutOff,
             Some(_) if self.is_former_leader(situation) => Cause::Down(Row::Lost),
             Some(row) if member.fails_with_all => Cause::AllFail(row),
             // Outside of a cluster, `lb` knows too little to wait.

@@ -8,7 +8,7 @@ use super::{Cause, Fate, Row, When, describe};
 #[rustfmt::skip]
 pub(super) const LINES: &[(&[Cause], &str)] = &[
     (&[Cause::NotLeader], "another server has the writes; it says that it follows; it belongs to another cluster"),
-    (&[Cause::CutOff], "for readers: it still claims to lead after the election of another server"),
+    (&[Cause::CutOff], "for readers: it still claims to lead, or reports no role, after the election of another server"),
     (&[Cause::Down(Row::Refuses)], "its process has ended"),
     (&[Cause::TurnsAway], "it is full, or rejects the login of the checks"),
     (&[Cause::Silent], "a timeout or no route, at the port for clients"),

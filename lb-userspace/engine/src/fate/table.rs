@@ -54,7 +54,7 @@ pub(crate) enum Cause {
     NotLeader,
     /// It was replaced as the leader, so its data is no longer the cluster's.
     Replaced,
-    /// It still claims to lead after the election of another server.
+    /// It still claims to lead, or reports no role, after the election of another server.
     CutOff,
     /// It is DOWN or in MAINT, and either `on_down` decides, or nothing suggests that it works.
     Down(Row),

@@ -233,6 +233,20 @@ fn readers_leave_a_replaced_leader_unless_it_follows_or_a_setting_keeps_them() {
 }
 
 #[test]
+fn readers_stay_on_a_leader_that_has_lost_its_quorum_if_it_follows_the_next_one() {
+    for (answer, second) in [(plain(Replica(Some(6))), None), (NO_ROLE, Some(1))] {
+        let mut test = start(Election);
+        test.fail(2, Refused);
+        test.fail(3, Refused);
+        let id = test.id(READ, 1);
+        test.suffer(1, NO_ROLE, 3);
+        assert!(!reset_targets(&test.check(2, Leader(Some(6)))).contains(&id));
+        assert_eq!(test.writer(), Some(2));
+        assert_eq!(test.second_of_reset(READ, 1, answer), second);
+    }
+}
+
+#[test]
 fn without_roles_connections_only_outlast_a_failure_of_all_servers() {
     const PASSES: Fault = (Replica(None), |it| it.role = None);
     const VOTES: Fault = (NoRole(None), |it| it.role = None);
