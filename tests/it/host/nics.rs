@@ -68,6 +68,24 @@ fn the_loss_of_one_nic_does_not_affect_the_others() {
 }
 
 #[test]
+fn a_selected_bridge_without_servers_can_vanish_without_a_warning() {
+    privileged!();
+    let mut site = Site::builder().hook(Hook::Tc).start();
+    add_bridge(&site);
+    site.configuration.interfaces.clear();
+    site.configuration.read_service =
+        "[service.all]\nlisten = \"*:7000\"\npool = \"kv\"\nroute = \"any\"".to_owned();
+    site.balancer.write(&site.configuration).unwrap();
+    site.restart();
+    assert!(status_text(&site).contains(BRIDGE));
+    ip(site.lab.balancer(), &format!("link del {BRIDGE}"));
+    site.balancer.expect_log("the interface is gone");
+    let status = status_text(&site);
+    assert!(!status.contains("is missing"), "{status}");
+    assert!(!site.lb_output(&["events"]).contains("is gone"));
+}
+
+#[test]
 fn a_detached_program_is_attached_again() {
     privileged!();
     let site = Site::builder().hook(Hook::Generic).start();

@@ -12,6 +12,36 @@ use super::nics::{Nic, Nics};
 /// Returns the names of the NICs. The first one gets the VIPs.
 pub async fn select(config: &Config, nics: &Nics) -> Vec<String> {
     let services = config.services.values();
+    let wildcards = services.filter(|service| service.vip().is_none());
+    let families: BTreeSet<bool> = wildcards.map(|service| service.listen.is_ipv4()).collect();
+    let is_served = |address: IpAddr| is_routable(address) && families.contains(&address.is_ipv4());
+    let with_address =
+        ethernet(nics).filter(|nic| nic.addresses.iter().any(|net| is_served(net.addr())));
+    let mut seen = BTreeSet::new();
+    let names = find_needed(config, nics)
+        .await
+        .into_iter()
+        .chain(with_address.map(|nic| below_vrrp(nic, nics)))
+        .map(|nic| nic.name.clone());
+    names.filter(|name| seen.insert(name.clone())).collect()
+}
+
+/// Returns the selected NICs of `config` that are only there for a wildcard. They come and go, as the
+/// bridges of Docker Compose do.
+pub async fn find_optional(config: &Config, nics: &Nics) -> BTreeSet<String> {
+    if !config.has_default_interfaces {
+        return BTreeSet::new();
+    }
+    let mut optional = BTreeSet::from_iter(config.interfaces.iter().cloned());
+    for nic in find_needed(config, nics).await {
+        optional.remove(&nic.name);
+    }
+    optional
+}
+
+/// Returns the NICs that get the packets for a VIP or lead to a server, with duplicates.
+async fn find_needed<'a>(config: &Config, nics: &'a Nics) -> Vec<&'a Nic> {
+    let services = config.services.values();
     let vips = services.clone().filter_map(Service::vip);
     let vips: BTreeSet<IpAddr> = vips.filter(|vip| !vip.is_loopback()).collect();
     let servers = config.pools.values().flat_map(|pool| &pool.servers);
@@ -34,18 +64,7 @@ pub async fn select(config: &Config, nics: &Nics) -> Vec<String> {
             selected.push(nic_for(beyond_default_route(is_ipv4), nics).await);
         }
     }
-    let wildcards = services.filter(|service| service.vip().is_none());
-    let families: BTreeSet<bool> = wildcards.map(|service| service.listen.is_ipv4()).collect();
-    let is_served = |address: IpAddr| is_routable(address) && families.contains(&address.is_ipv4());
-    let with_address =
-        ethernet(nics).filter(|nic| nic.addresses.iter().any(|net| is_served(net.addr())));
-    let mut seen = BTreeSet::new();
-    let names = selected
-        .into_iter()
-        .flatten()
-        .chain(with_address.map(|nic| below_vrrp(nic, nics)))
-        .map(|nic| nic.name.clone());
-    names.filter(|name| seen.insert(name.clone())).collect()
+    selected.into_iter().flatten().collect()
 }
 
 /// Returns true if `vip` is in another network than the NIC that leads to one of the `servers`.

@@ -5,8 +5,7 @@ use std::path::Path;
 
 use lb_common::tables::layout::MAPS_VERSION;
 
-use super::OpenError;
-use super::pin_directory;
+use super::{OpenError, pin_directory, pin_name};
 
 /// Returns an error if a data path with a different map layout is attached to the NIC. Its tables
 /// cannot be adopted, and two programs would process the same packets.
@@ -16,7 +15,7 @@ pub(super) async fn check_layout_version(pins: &Path, interface: &str) -> Result
         let path = directory.path();
         let parsed_name =
             pin_directory::parse_directory_name(&directory.file_name().to_string_lossy());
-        let parsed_name = parsed_name.filter(|(name, _)| name == interface);
+        let parsed_name = parsed_name.filter(|(name, _)| pin_name(name) == pin_name(interface));
         let is_empty = || fs::read_dir(&path).is_ok_and(|mut pins| pins.next().is_none());
         if let Some((_, found)) = parsed_name
             && found != MAPS_VERSION

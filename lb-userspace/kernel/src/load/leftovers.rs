@@ -4,12 +4,18 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use super::OpenError;
+use aya::maps::{Array, Map};
+use lb_common::tables::target::Target;
+use lb_common::wire::addr::{Ipv4, Ipv6};
+
 use super::attach::pinned_nics;
 use super::bpffs::{lock_pins, remove_pins};
-use super::pin_directory;
+use super::{OpenError, open_pinned_map, pin_directory, pin_name};
+use crate::sockets;
+use crate::tables::{Family, socket_address};
 
 /// A data path that may have no agent.
 #[derive(Debug)]
@@ -58,6 +64,40 @@ impl Leftover {
         Ok(found)
     }
 
+    /// Returns true if `name` is one of its [`names`](super::Datapath::names).
+    #[must_use]
+    pub fn has_name(&self, name: &str) -> bool {
+        // The name of a cgroup's data path has a colon, which is read back from a pin as a dot.
+        self.nics.iter().any(|own| pin_name(own) == pin_name(name))
+    }
+
+    /// Returns the directory of its pins.
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        &self.pins
+    }
+
+    /// Returns true if programs are attached, and no agent has locked the pins.
+    #[must_use]
+    pub fn is_abandoned(&self) -> bool {
+        let is_attached = self.is_on_nic() || sockets::has_links(&self.pins);
+        is_attached && lock_pins(&self.pins, &self.interface).is_ok()
+    }
+
+    /// Returns true if programs are attached to a NIC, and not only to a cgroup.
+    #[must_use]
+    pub fn is_on_nic(&self) -> bool {
+        !pinned_nics(&self.pins).is_empty()
+    }
+
+    /// Returns the servers in its tables. A table that cannot be read has none.
+    #[must_use]
+    pub fn servers(&self) -> BTreeSet<SocketAddr> {
+        let v4 = pinned_servers::<Ipv4>(&self.pins).unwrap_or_default();
+        let v6 = pinned_servers::<Ipv6>(&self.pins).unwrap_or_default();
+        v4.into_iter().chain(v6).collect()
+    }
+
     /// Returns true if the data path belongs to another network namespace.
     pub async fn is_in_other_namespace(&self) -> bool {
         pin_directory::is_in_other_namespace(&self.pins).await
@@ -75,9 +115,28 @@ impl Leftover {
     }
 }
 
+fn pinned_servers<A: Family>(pins: &Path) -> Option<Vec<SocketAddr>> {
+    let map = Map::Array(open_pinned_map(pins, A::TARGETS).ok()?);
+    let targets = Array::<_, Target<A>>::try_from(map).ok()?;
+    let installed = targets.iter().flatten().filter(Target::is_installed);
+    let servers = installed.map(|target| socket_address(target.server, target.port));
+    Some(servers.collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_data_path_has_the_name_that_its_agent_has_stored() {
+        for name in ["eth0", "eth0.7", "cgroup:1"] {
+            let bpffs = tempfile::tempdir().unwrap();
+            let _pins = pin_directory::LockedPins::for_cgroup(bpffs.path(), name).unwrap();
+            let found = Leftover::find_all(bpffs.path()).unwrap();
+            assert!(found[0].has_name(name), "{name}");
+            assert!(!found[0].has_name("cgroup:12"), "{name}");
+        }
+    }
 
     #[test]
     fn data_paths_are_found_by_directory_name() {

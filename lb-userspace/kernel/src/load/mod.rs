@@ -40,6 +40,7 @@ mod sources;
 mod tc_filter;
 mod unused_code;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -128,8 +129,10 @@ pub struct Datapath {
     pub lossy_interface: Option<String>,
     /// True if the maps of a previous agent were adopted.
     pub adopted: bool,
-    /// The NICs of the previous agent that are no longer configured. They may still have its VIPs.
-    pub former_interfaces: Vec<String>,
+    /// The NICs to which previous agents had attached programs.
+    pub previous_interfaces: BTreeSet<String>,
+    /// Those of `interfaces` that may vanish without a warning.
+    pub optional_interfaces: BTreeSet<String>,
     /// True if an adopted table is smaller than the configuration says.
     has_small_tables: bool,
     /// The capacity of FLOWS, with two flows for each connection. Only counts the address
@@ -212,10 +215,7 @@ impl Datapath {
             false => LockedPins::for_interface(bpffs, &name, &interface_claim).await?,
         };
         let names: Vec<&String> = config.interfaces.iter().chain(previous_names).collect();
-        let former = predecessor::take_over(bpffs, &names, &mut locked).await?;
-        let former = former
-            .into_iter()
-            .filter(|nic| !config.interfaces.contains(nic));
+        let takeover = predecessor::take_over(bpffs, &names, &mut locked).await?;
         let LockedPins { pins, lock } = locked;
         layout_check::check_layout_version(&pins, &name).await?;
         map_definitions::check_pinned_maps(&pins)?;
@@ -270,7 +270,8 @@ impl Datapath {
             hook,
             lossy_interface,
             adopted,
-            former_interfaces: former.collect(),
+            previous_interfaces: takeover.finish(),
+            optional_interfaces: BTreeSet::new(),
             has_small_tables,
             flows_max,
             pending_max,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use lb_api::{Concern, Urgency};
 use lb_host::process::host_events::HostEvents;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::attach::{AttachContext, attach_at, has_pin, remove_link};
 use super::bpf_link::Link;
@@ -132,8 +132,12 @@ impl Datapath {
         if interface.is_gone() {
             if !matches!(state, NicState::Missing) {
                 *state = NicState::Missing;
-                warn!(interface = name, "the interface is gone");
-                events.report_problem(format!("the interface {name} is gone"));
+                if self.optional_interfaces.contains(name) {
+                    info!(interface = name, "the interface is gone");
+                } else {
+                    warn!(interface = name, "the interface is gone");
+                    events.report_problem(format!("the interface {name} is gone"));
+                }
             }
             return;
         }
@@ -236,6 +240,7 @@ impl Datapath {
         let concerns = states().filter_map(|(Interface { name, .. }, state)| {
             let (what, mend) = match state {
                 NicState::Attached(_) => return None,
+                NicState::Missing if self.optional_interfaces.contains(name) => return None,
                 NicState::Missing => (
                     format!("The network interface {name} is missing."),
                     "Clients and servers behind it cannot be reached until it is back.".to_owned(),

@@ -222,6 +222,11 @@ fn attach_one(
     pin_link(link, pin)
 }
 
+/// Returns true if `pins` has links to a cgroup.
+pub(crate) fn has_links(pins: &Path) -> bool {
+    pinned_links(pins).next().is_some()
+}
+
 /// Returns the pinned links in `pins`.
 fn pinned_links(pins: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     pins_with_prefix(pins, PIN_PREFIX)

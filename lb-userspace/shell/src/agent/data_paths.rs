@@ -11,23 +11,22 @@ use lb_common::tables::service::ServiceId;
 use lb_config::{Config, Hook, OnStop, Service, Vips};
 use lb_engine::balancer::StateFile;
 use lb_engine::{Agent, Event, KernelTables, NicVips, Notice, Op};
-use lb_host::network::hook::HookAdvice;
 use lb_host::network::host_checks::MissedClients;
 use lb_host::network::interface::Interface;
 use lb_host::network::nics::NicUpdates;
-use lb_host::network::nics::Nics;
 use lb_host::network::vips::{VipManager, may_add_vips};
 use lb_host::process::host_events::HostEvents;
 use lb_host::process::log::with_causes;
 use lb_host::process::state_files::StateFiles;
 use lb_kernel::firewall::{Detours, ListenerFilter};
-use lb_kernel::load::leftovers::Leftover;
 use lb_kernel::load::{Datapath, Needs};
 use lb_kernel::quiet::{QuietCloser, QuietOrders};
 use lb_kernel::sockets::ProxyHook;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
+use crate::agent::abandoned::AbandonedPaths;
+use crate::agent::attach::save_names;
 use crate::agent::kernel_path::{KernelPath, open_tables};
 use crate::agent::run::{RunError, io_error};
 use crate::operator::connection_log::ConnectionLog;
@@ -71,45 +70,7 @@ pub(crate) struct DataPaths {
     missed_clients: MissedClients,
     nics: NicUpdates,
     pub(super) host_events: HostEvents,
-}
-
-/// Loads and attaches the kernel program, unless the hook is `none`.
-pub(super) async fn attach(
-    config: &Config,
-    options: &crate::agent::options::RunOptions,
-    files: &StateFiles,
-) -> Result<Option<Datapath>, RunError> {
-    let previous: Vec<String> = files.load_json(StateFile::VipInterfaces);
-    if config.hook != Hook::None {
-        let nics = Nics::read().await;
-        let nics = nics.map_err(io_error("read the interfaces from netlink"))?;
-        let advice = HookAdvice::read(config, &nics, options.prefers_xdp).await;
-        let datapath = Datapath::open(config, &advice, &options.bpffs, &previous).await?;
-        if let Ok(former) = Interface::all_named(&datapath.former_interfaces)
-            && !former.is_empty()
-            && let Ok(vips) = VipManager::start(former, HostEvents::channel().0)
-        {
-            vips.remove_all().await;
-        }
-        return Ok(Some(datapath));
-    }
-    // The program of a previous agent would take the packets away from the proxy.
-    for leftover in Leftover::find_all(&options.bpffs).unwrap_or_default() {
-        let mut names = config.interfaces.iter().chain(&previous);
-        let is_on_our_nic = names.any(|name| leftover.nics.contains(name));
-
-        if is_on_our_nic && !leftover.is_in_other_namespace().await {
-            let interface = &leftover.interface;
-            match leftover.detach().await {
-                Ok(()) => info!(
-                    interface,
-                    "detached the kernel program of the previous agent"
-                ),
-                Err(error) => warn!(interface, %error, "a kernel program of lb stays attached"),
-            }
-        }
-    }
-    Ok(None)
+    pub(super) abandoned: AbandonedPaths,
 }
 
 impl DataPaths {
@@ -197,6 +158,7 @@ impl DataPaths {
             missed_clients,
             nics: nics.clone(),
             host_events: host_events.clone(),
+            abandoned: AbandonedPaths::default(),
         };
         Ok((paths, installed))
     }
@@ -209,10 +171,11 @@ impl DataPaths {
         }
         let names = self.kernel.as_ref().map(|kernel| kernel.datapath.names());
         let names = names.as_ref().unwrap_or(&config.interfaces);
-        if self.vips.is_some()
-            && let Err(error) = self.files.save_json(StateFile::VipInterfaces, names)
-        {
-            warn!(%error, "cannot save the interfaces; `lb detach` needs --interface to remove the VIPs");
+        if self.vips.is_some() {
+            save_names(&self.files, names);
+        } else {
+            // Another agent may get the NICs of the previous one.
+            let _ = self.files.save(StateFile::VipInterfaces, None);
         }
         if let Some((vips, manager)) = agent.wanted_vips().zip(self.vips.as_ref()) {
             let added = manager.add_missing(vips).await;
@@ -394,7 +357,7 @@ impl DataPaths {
         if let Some(gate) = self.kernel.as_ref().and_then(|it| it.gate.as_ref()) {
             gate.set_proxied_networks(agent.proxied_networks());
         }
-        if let Some(kernel) = &self.kernel {
+        if let Some(kernel) = &mut self.kernel {
             // A server that was already unused becomes DOWN without a plan.
             kernel.abort_handshakes(agent);
         }
@@ -458,7 +421,9 @@ impl DataPaths {
     pub(super) fn concerns(&self) -> Vec<Concern> {
         let concerns =
             |kernel: &KernelPath| kernel.concerns(&self.nics.borrow(), self.reader.proxy.detours());
-        self.kernel.as_ref().map(concerns).unwrap_or_default()
+        let mut concerns = self.kernel.as_ref().map(concerns).unwrap_or_default();
+        concerns.extend(self.abandoned.concerns());
+        concerns
     }
 
     /// Returns the targets that were reset, and may still have connections of local clients.

@@ -1,6 +1,7 @@
 //! The running agent.
 //!
 //! `logging` sets up its log. `start` starts it, with the `last_valid` file if necessary.
+//! `attach` takes over from the previous agent, and `abandoned` watches the other data paths.
 //! `run` is the main loop, which passes all input to the engine, and `actions` executes the engine's
 //! actions: `data_paths` passes them to the `kernel_path` and the proxy, and `reports` to the log.
 //! `queries` and `replies` answer the admin API, and `peers` the other balancers.
@@ -9,7 +10,9 @@
 //! `build` knows how this program was compiled.
 //! `detach` removes a data path that has no running agent.
 
+mod abandoned;
 mod actions;
+mod attach;
 pub mod build;
 pub mod config_reader;
 mod config_watcher;

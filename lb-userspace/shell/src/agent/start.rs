@@ -18,13 +18,14 @@ use lb_kernel::load::Datapath;
 use tokio::sync::mpsc;
 use tracing::error;
 
+use crate::agent::abandoned::AbandonedPaths;
 use crate::agent::config_reader::ConfigReader;
-use crate::agent::data_paths::{self, DataPaths, Surroundings};
+use crate::agent::data_paths::{DataPaths, Surroundings};
 use crate::agent::options::{RunOptions, ValidFile};
 use crate::agent::replies::Waiters;
 use crate::agent::run::{MainLoop, RunError, SETTLING_TIME, io_error};
 use crate::agent::supervisor::Supervisor;
-use crate::agent::{host_network, last_valid, reports};
+use crate::agent::{attach, host_network, last_valid, reports};
 use crate::kubernetes::PodWatches;
 use crate::operator::admin::{self, Query, Socket};
 use crate::operator::agent_view::AgentResources;
@@ -77,7 +78,7 @@ pub(super) async fn start(
 }
 
 /// Tries to start with `file`, and saves it as the last valid file if that works. The first attempt
-/// that gets past [`attach`] takes the `sockets` and serves them, also for a later attempt.
+/// that gets past [`attach()`] takes the `sockets` and serves them, also for a later attempt.
 async fn start_with(
     file: ValidFile,
     options: &RunOptions,
@@ -131,7 +132,7 @@ async fn attach(file: Config, options: &RunOptions) -> Result<Attached, RunError
     let config = startup
         .set_network(network, current_time())
         .map_err(RunError::Loop)?;
-    let datapath = data_paths::attach(&config, options, &files).await?;
+    let datapath = attach::attach(&config, options, &files).await?;
     Ok(Attached {
         startup,
         config,
@@ -211,6 +212,11 @@ async fn activate(
     if let Err(cause) = activated.await {
         main_loop.paths.deactivate().await;
         return Err(cause);
+    }
+    // A trial must disturb nothing.
+    if options.trial.is_none() {
+        let abandoned = AbandonedPaths::watch(&options.bpffs, &config, host_events.clone());
+        main_loop.paths.abandoned = abandoned.await;
     }
     main_loop.paths.log_start();
     reports::log_listeners(&config);
