@@ -25,6 +25,7 @@ mod pauses;
 mod planner;
 pub mod rebalance_plan;
 mod reload;
+mod removed_services;
 pub mod replication;
 mod rotation;
 mod service_spec;

@@ -75,9 +75,7 @@ impl Agent {
             return vec![Cause::Other.default_fate()];
         };
         let Some((service, pool)) = self.service_by_id(target.service) else {
-            let record = self.services.records().get(&target.service);
-            let time = record.map_or(Service::DRAIN_TIMEOUT, |record| record.drain_timeout);
-            return vec![Cause::Removed(time).default_fate()];
+            return self.decide_fates_without_service(target);
         };
         if self.has_lost_path(service, target) {
             return vec![Cause::LostPath.default_fate()];

@@ -190,3 +190,42 @@ fn with_peers_a_new_agent_waits_for_their_commands_before_it_ends_a_drain() {
     assert!(!reset_targets(&early).contains(&leader));
     assert!(reset_targets(&wait(&mut test_agent, TICK)).contains(&leader));
 }
+
+/// Moves both services to other ports. Returns the former targets of the leader and of a replica.
+fn move_services(is_restart: bool) -> (TestAgent, Config, [TargetId; 2]) {
+    let mut test_agent = TestAgent::with_leader(write_and_read());
+    let former = [test_agent.id(WRITE, 1), test_agent.id(READ, 2)];
+    let moved = config(&[
+        service("write", 9000, Route::Leader),
+        service("read", 9001, Route::Replicas),
+    ]);
+    let mut actions = Vec::new();
+    if is_restart {
+        test_agent = TestAgent::adopting(moved.clone(), test_agent.agent.installed().clone());
+    } else {
+        actions.extend(test_agent.configure(moved.clone()));
+    }
+    actions.extend(test_agent.check(1, Leader(Some(5))));
+    actions.extend(test_agent.check(2, Replica(Some(5))));
+    actions.extend(test_agent.check(3, Replica(Some(5))));
+    assert_eq!(reset_targets(&actions), []);
+    (test_agent, moved, former)
+}
+
+#[test]
+fn writers_of_a_former_address_end_with_a_drain_of_the_leader_or_with_its_lead() {
+    for is_restart in [false, true] {
+        for reset_after in [None, Some(PAUSE)] {
+            let (mut test_agent, mut moved, [writers, _]) = move_services(is_restart);
+            moved.services.get_mut("write").unwrap().pause = Some(Pause {
+                until: test_agent.now + PAUSE,
+                reset_at: reset_after.map(|time| test_agent.now + time),
+            });
+            let resets = reset_targets(&test_agent.configure(moved));
+            assert_eq!(resets.contains(&writers), reset_after.is_some());
+        }
+        let (mut test_agent, _, [writers, readers]) = move_services(is_restart);
+        let resets = reset_targets(&test_agent.check(3, Leader(Some(6))));
+        assert!(resets.contains(&writers) && !resets.contains(&readers));
+    }
+}
