@@ -70,6 +70,29 @@ impl Config {
         self.interfaces.is_empty() && (self.cgroup.cgroup().is_none() || has_wildcard)
     }
 
+    /// Returns true if the hook `none` changes nothing on a host with these addresses and without an
+    /// Ethernet interface: the proxy serves everything, and no VIP has to be added.
+    pub fn can_run_without_interface(&self, host_addresses: &[IpAddr]) -> bool {
+        let is_missing = |vip: IpAddr| !vip.is_loopback() && !host_addresses.contains(&vip);
+        let mut vips = self.services.values().filter_map(Service::vip);
+        let adds_vips = self.vips == Vips::Managed && vips.any(is_missing);
+        let mut services = self.services.values();
+        self.hook == Hook::Auto
+            && self.peers.is_none()
+            && self.cgroup.cgroup().is_none()
+            && services.all(|service| service.mode == Mode::Proxy)
+            && !adds_vips
+    }
+
+    /// Returns true if source addresses are configured, and all of them are VIPs.
+    pub fn sends_only_from_vips(&self) -> bool {
+        let is_vip = |&address: &IpAddr| {
+            let mut services = self.services.values();
+            services.any(|service| service.vip() == Some(address))
+        };
+        !self.snat.addresses.is_empty() && self.snat.addresses.iter().all(is_vip)
+    }
+
     /// Returns true if the kernel program lets the host's firewall judge new connections.
     pub fn obeys_firewall(&self) -> bool {
         self.firewall == Some(Firewall::Obey)

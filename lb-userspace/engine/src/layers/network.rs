@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use lb_config::Config;
+use lb_config::{Config, Hook};
 
 /// The NICs that the agent uses, and the addresses of the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,6 +20,9 @@ impl HostNetwork {
         if config.needs_default_interfaces() {
             config.interfaces.clone_from(&self.interfaces);
             config.has_default_interfaces = true;
+            if self.interfaces.is_empty() && config.can_run_without_interface(&self.addresses) {
+                config.hook = Hook::None;
+            }
         }
         config.expand_wildcards(&self.addresses)
     }
@@ -42,5 +45,36 @@ impl HostNetwork {
             .filter(|service| service.is_wildcard);
         let room = config.wildcard_room();
         wildcards.any(|service| count(service.listen.is_ipv4()) > room)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_an_interface_the_proxy_runs_alone_if_nothing_needs_the_kernel() {
+        let network = HostNetwork {
+            interfaces: Vec::new(),
+            addresses: vec![[10, 80, 0, 5].into()],
+        };
+        let peers = "vips = 'external'\npeers = { balancers = ['10.80.0.5', '10.80.0.6'], key_file = '/k' }";
+        for (top, listen, mode, expected) in [
+            ("", "127.0.0.1", "proxy", Hook::None),
+            ("", "10.80.0.5", "proxy", Hook::None),
+            ("vips = 'external'", "172.17.0.1", "proxy", Hook::None),
+            // The interface for this VIP may still appear, so the start has to be repeated.
+            ("", "172.17.0.1", "proxy", Hook::Auto),
+            ("", "10.80.0.5", "nat", Hook::Auto),
+            ("hook = 'tc'", "127.0.0.1", "proxy", Hook::Tc),
+            (peers, "127.0.0.1", "proxy", Hook::Auto),
+        ] {
+            let file = format!(
+                "{top}\npool.db.server = ['10.80.0.11:5432']
+                service.s = {{ listen = '{listen}:5000', pool = 'db', route = 'any', mode = '{mode}' }}"
+            );
+            let config = network.apply_to(Config::parse(&file).unwrap());
+            assert_eq!(config.hook, expected, "{file}");
+        }
     }
 }

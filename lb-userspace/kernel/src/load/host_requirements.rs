@@ -4,8 +4,10 @@ use std::path::Path;
 
 use aya::maps::MapType;
 use aya::sys::is_map_supported;
-use lb_config::{Config, Hook};
+use lb_config::{Config, Hook, Pool};
+use lb_host::network::default_interfaces;
 use lb_host::network::interface::Interface;
+use lb_host::network::nics::Nics;
 use rustix::thread::{CapabilitySet, capabilities};
 
 use super::bpffs::mount_bpffs;
@@ -71,6 +73,9 @@ pub async fn missing_on_host(config: &Config, features: &Features) -> Vec<OpenEr
             Err(error) => errors.push(error.into()),
         }
     }
+    if has_hook && finds_no_interface(config).await {
+        errors.push(OpenError::NoInterface);
+    }
     let cgroup = config.cgroup.cgroup();
     errors.extend(cgroup.and_then(|path| Cgroup::find(path).err()));
     if has_hook && lb_object::LB.is_empty() {
@@ -81,4 +86,23 @@ pub async fn missing_on_host(config: &Config, features: &Features) -> Vec<OpenEr
         errors.push(OpenError::Firewall(None));
     }
     errors
+}
+
+/// Returns true if an agent would need an interface, and select none.
+async fn finds_no_interface(config: &Config) -> bool {
+    // The addresses that the agent gets from DNS or Kubernetes may lead to an interface.
+    let knows_servers = |pool: &Pool| pool.host_servers.is_empty() && !pool.servers.is_empty();
+    if !config.needs_default_interfaces()
+        || config.cgroup.cgroup().is_some()
+        || !config.pools.values().all(knows_servers)
+    {
+        return false;
+    }
+    let Ok(nics) = Nics::read().await else {
+        return false;
+    };
+    let networks = nics.0.values().flat_map(|nic| &nic.addresses);
+    let addresses: Vec<_> = networks.map(|network| network.addr()).collect();
+    !config.can_run_without_interface(&addresses)
+        && default_interfaces::select(config, &nics).await.is_empty()
 }
