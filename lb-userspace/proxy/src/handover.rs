@@ -3,10 +3,12 @@
 //! [`State`] is stored data: the agent of a later release reads it after an upgrade. It also has the
 //! proxied services with their targets, because no pinned map has them.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -14,6 +16,7 @@ use lb_common::tables::packed::Packing;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::socket::SocketCookie;
 use lb_common::tables::target::TargetId;
+use lb_common::tables::verdict::Reason;
 use lb_config::Mode;
 use lb_engine::{KernelTables, NextHop, ServiceEntry, Settings, TargetEntry};
 use lb_host::process::descriptor_store;
@@ -26,14 +29,108 @@ use super::policy::{Lease, Policy, Request};
 use super::sockets::set_options;
 use super::stream::Stream;
 
-/// The description of the descriptors. They follow in this order: the listeners, and for each
-/// connection the client's socket and, if it has one, the server's.
+/// The description of the descriptors. They follow in this order: the listeners, for each
+/// connection the client's socket and, if it has one, the server's, and the local listeners.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 struct State {
     services: Vec<SavedService>,
     targets: Vec<SavedTarget>,
     listeners: Vec<SocketAddr>,
     connections: Vec<SavedConnection>,
+    /// Releases up to 0.6.0 lack this and the counts.
+    #[serde(default)]
+    local_listeners: Vec<SocketAddr>,
+    #[serde(default)]
+    counts: SavedCounts,
+}
+
+/// The proxy's counters. They are added to those of the kernel, which survive a restart. Without them,
+/// the sum would drop, which Prometheus takes for a reset to zero.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct SavedCounts {
+    verdicts: Vec<SavedVerdicts>,
+    targets: Vec<SavedTargetCounts>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct SavedVerdicts {
+    service: u16,
+    /// `None` for a removed service, whose verdicts are still part of the totals.
+    listen: Option<SocketAddr>,
+    reason: u8,
+    count: u64,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct SavedTargetCounts {
+    id: u32,
+    listen: SocketAddr,
+    server: SocketAddr,
+    counts: Vec<u64>,
+}
+
+impl SavedCounts {
+    fn of(policy: &Policy) -> Self {
+        let mut saved = Self::default();
+        let verdicts = policy.verdicts.lock().clone();
+        let tables = policy.tables();
+        let listeners = listeners_by_id(&tables.installed);
+        for ((service, reason), count) in verdicts {
+            saved.verdicts.push(SavedVerdicts {
+                service: service.0,
+                listen: listeners.get(&service).copied(),
+                reason: reason as u8,
+                count,
+            });
+        }
+        for (id, state) in tables.used_states() {
+            let Some(target) = tables.installed.targets.get(&id) else {
+                continue;
+            };
+            let counts = state.counters().map(|count| count.load(Ordering::Relaxed));
+            saved.targets.push(SavedTargetCounts {
+                id: id.0,
+                listen: target.listen,
+                server: target.server,
+                counts: counts.into(),
+            });
+        }
+        saved
+    }
+
+    /// Restores the counters whose IDs still have the same meaning.
+    fn restore(&self, policy: &Policy) {
+        let listeners = listeners_by_id(&policy.tables().installed);
+        for saved in &self.verdicts {
+            let service = ServiceId(saved.service);
+            if listeners.get(&service).copied() == saved.listen
+                && let Some(reason) = Reason::from_number(saved.reason)
+            {
+                let mut verdicts = policy.verdicts.lock();
+                verdicts.insert((service, reason), saved.count);
+            }
+        }
+        let tables = policy.tables();
+        for saved in &self.targets {
+            let id = TargetId(saved.id);
+            let installed = tables.installed.targets.get(&id);
+            let addresses = installed.map(|target| (target.listen, target.server));
+            if addresses != Some((saved.listen, saved.server)) {
+                continue;
+            }
+            let state = tables.use_state(id);
+            for (counter, &count) in state.counters().into_iter().zip(&saved.counts) {
+                counter.store(count, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+fn listeners_by_id(installed: &KernelTables) -> HashMap<ServiceId, SocketAddr> {
+    let services = installed.services.iter();
+    services
+        .map(|(&listen, service)| (service.id, listen))
+        .collect()
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -174,11 +271,13 @@ impl KeptConnection {
 
 /// Gives everything to the service manager.
 pub(super) fn save(
-    installed: &KernelTables,
+    policy: &Policy,
     listeners: &Listeners,
+    local_listeners: &Listeners,
     mut connections: Vec<KeptConnection>,
 ) -> io::Result<()> {
-    let mut state = State::of(installed);
+    let mut state = State::of(&policy.tables().installed);
+    state.counts = SavedCounts::of(policy);
     state.listeners = listeners.keys().copied().collect();
     let listeners = listeners
         .values()
@@ -191,6 +290,11 @@ pub(super) fn save(
         descriptors.push(connection.client);
         descriptors.extend(connection.server);
     }
+    // These come last, so that an earlier release closes them.
+    for (&address, listener) in local_listeners {
+        state.local_listeners.push(address);
+        descriptors.push(listener.try_clone()?.into());
+    }
     descriptor_store::store(&serde_json::to_vec(&state)?, &descriptors)
 }
 
@@ -199,6 +303,7 @@ pub(super) fn save(
 pub struct Inheritance {
     state: State,
     pub(super) listeners: Listeners,
+    pub(super) local_listeners: Listeners,
     connections: Vec<KeptConnection>,
 }
 
@@ -231,9 +336,14 @@ impl Inheritance {
                 lease: None,
             });
         }
+        let mut local_listeners = Listeners::new();
+        for &address in &state.local_listeners {
+            local_listeners.insert(address, Arc::new(next()?.into()));
+        }
         Ok(Self {
             state,
             listeners,
+            local_listeners,
             connections,
         })
     }
@@ -243,8 +353,10 @@ impl Inheritance {
         self.state.add_to(installed);
     }
 
-    /// Counts the connections in the tables, and returns those whose target still exists.
+    /// Restores the counters, and counts the connections in the tables. Returns the connections whose
+    /// target still exists.
     pub(super) fn adopt(self, policy: &Arc<Policy>) -> Vec<KeptConnection> {
+        self.state.counts.restore(policy);
         let mut connections = self.connections;
         let total = connections.len();
         connections.retain_mut(|connection| {

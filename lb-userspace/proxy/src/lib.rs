@@ -138,10 +138,11 @@ impl Proxy {
         (hook, filter, detours): (Option<ProxyHook>, Option<ListenerFilter>, Option<Detours>),
         events: mpsc::Sender<Event>,
     ) -> io::Result<(Self, WaitingClients)> {
+        let inherited_local = std::mem::take(&mut inheritance.local_listeners);
         let local_listeners = hook
             .as_ref()
             .filter(|hook| hook.steers())
-            .map(listen_for_local_clients);
+            .map(|hook| listen_for_local_clients(hook, &inherited_local));
         let policy = Arc::new(Policy::new(installed, hook));
         let listeners = std::mem::take(&mut inheritance.listeners);
         let inherited = inheritance.adopt(&policy);
@@ -434,32 +435,48 @@ impl Proxy {
     pub fn stop(self, keep: bool) {
         let policy = &self.shared.policy;
         let addresses = policy.tables().host_addresses.clone();
-        self.announce(&addresses, &[]);
         let keep = keep && descriptor_store::is_available();
+        if !keep {
+            self.announce(&addresses, &[]);
+        }
         // One after the other, so that no thread gets a connection after it has ended.
         let workers = self.workers.into_iter();
         let connections: Vec<_> = workers.flat_map(|worker| worker.stop(keep)).collect();
         let count = connections.len();
-        if !keep || count == 0 && self.listeners.is_empty() {
+        let has_listeners = !self.listeners.is_empty() || !self.local_listeners.is_empty();
+        if !keep || (count == 0 && !has_listeners) {
             return;
         }
-        match handover::save(&policy.tables().installed, &self.listeners, connections) {
+        let mut local: Vec<SocketAddr> = self.local_listeners.keys().copied().collect();
+        match handover::save(policy, &self.listeners, &self.local_listeners, connections) {
             Ok(()) => info!(
                 connections = count,
                 "left the proxy's connections for the next agent"
             ),
-            Err(error) => error!(%error, "cannot keep the proxy's connections for the next agent"),
+            Err(error) => {
+                error!(%error, "cannot keep the proxy's connections for the next agent");
+                local.clear();
+            }
+        }
+        if let Some(hook) = &policy.hook
+            && let Err(error) = hook.announce_for_restart(&addresses, &local)
+        {
+            warn!(%error, "cannot tell the kernel program where clients on this host can wait");
         }
     }
 }
 
-/// Opens a port of each address family for the clients that the hook in `connect()` sends.
-fn listen_for_local_clients(hook: &ProxyHook) -> Listeners {
+/// Opens a port of each address family for the clients that the hook in `connect()` sends. An
+/// `inherited` listener with the right address stays, because clients may wait in its queue.
+fn listen_for_local_clients(hook: &ProxyHook, inherited: &Listeners) -> Listeners {
     let addresses: [IpAddr; 2] = match hook.steers_containers() {
         true => [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
         false => [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
     };
     let open = |address| {
+        if let Some((&bound, listener)) = inherited.iter().find(|(old, _)| old.ip() == address) {
+            return Ok((bound, Arc::clone(listener)));
+        }
         let listener = sockets::listen(SocketAddr::new(address, 0), None)?;
         io::Result::Ok((listener.local_addr()?, Arc::new(listener)))
     };

@@ -118,7 +118,7 @@ pub struct Policy {
     /// Held for one decision or one plan, and never during IO on a socket.
     tables: Mutex<MemoryTables>,
     pub(super) hook: Option<ProxyHook>,
-    verdicts: Mutex<HashMap<(ServiceId, Reason), u64>>,
+    pub(super) verdicts: Mutex<HashMap<(ServiceId, Reason), u64>>,
     next_cookie: AtomicU64,
 }
 

@@ -52,6 +52,21 @@ pub(super) struct TargetState {
     pub(super) resets: AtomicU64,
 }
 
+impl TargetState {
+    /// Returns the counters. The next agent finds them by their position, so new ones come last.
+    pub(super) const fn counters(&self) -> [&AtomicU64; 7] {
+        [
+            &self.bytes[0],
+            &self.bytes[1],
+            &self.opened,
+            &self.established,
+            &self.refused,
+            &self.cut_off,
+            &self.resets,
+        ]
+    }
+}
+
 /// A client address at a service.
 type ClientKey = (IpAddr, ServiceId);
 

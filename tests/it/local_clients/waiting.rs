@@ -240,6 +240,43 @@ fn a_restart_with_a_descriptor_store_keeps_clients_that_wait_or_have_waited() {
     site.wait_until_all_closed();
 }
 
+#[test]
+fn clients_that_arrive_during_a_restart_wait_and_no_counter_drops() {
+    privileged!(LocalClients);
+    let mut site = Site::builder()
+        .local_clients_only()
+        .with_descriptor_store()
+        .start_with(|configuration| {
+            configuration.write_service = format!("local_clients = \"proxy\"\n{QUEUE}");
+        });
+    site.wait_for_queue();
+    expect_answer(&mut send_request(site.lab.balancer(), WRITE), 1);
+    site.wait_until_all_closed();
+    let counters = |site: &Site| {
+        let stats: serde_json::Value = site.balancer.query("stats").unwrap();
+        let targets = stats["targets"].as_array().unwrap().iter();
+        let keys = ["connections", "bytes_in", "bytes_out"];
+        Vec::from_iter(targets.map(|target| keys.map(|key| target[key].as_u64().unwrap())))
+    };
+    let before = counters(&site);
+    assert!(site.balancer.terminate().unwrap().success());
+    site.balancer.start_process().unwrap();
+    site.wait_for_all_targets();
+    assert_eq!(counters(&site), before);
+
+    site.depose(2);
+    assert!(site.balancer.terminate().unwrap().success());
+    let clients = site
+        .namespaces()
+        .map(|namespace| send_request(namespace, WRITE));
+    site.balancer.start_process().unwrap();
+    site.wait_for_waiting(clients.len());
+    site.set_role(2, ReportedRole::leader(2));
+    for mut client in clients {
+        expect_answer(&mut client, 2);
+    }
+}
+
 /// Such a client would bypass the access rules of the service, and the host's firewall for its port.
 #[test]
 fn a_client_that_connects_directly_to_the_port_for_waiting_clients_reaches_no_server() {

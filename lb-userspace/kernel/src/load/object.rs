@@ -23,7 +23,9 @@ use tracing::warn;
 
 use super::attach::{AttachContext, AttachPoint};
 use super::needs::Needs;
-use super::pinned_maps::{adopted_names, discarded_names, per_agent_names, remove_pin};
+use super::pinned_maps::{
+    adopted_names, discarded_names, per_agent_names, pinned_size, remove_pin, waiting_client_names,
+};
 use super::resize::{self, Resize};
 use super::settings::Settings;
 use super::{ConnectionTables, Families, OpenError, firewall, old_flows, placeholders};
@@ -48,6 +50,11 @@ pub(super) fn prepare_pins(context: AttachContext<'_>, config: &Config) -> Resul
     let pins = context.pins;
     firewall::remove_small_table(pins, config)?;
     discarded_names().try_for_each(|name| remove_pin(&pins.join(name)))?;
+    // Without a cgroup, these maps have no room for clients.
+    let has_steered = pinned_size(pins, "ORIGINS")? == Some(Origin::CAPACITY);
+    if !has_steered || context.cgroup.is_none() {
+        waiting_client_names().try_for_each(|name| remove_pin(&pins.join(name)))?;
+    }
     resize::undo_unfinished(pins)?;
     sockets::prepare_tables(pins)?;
     old_flows::remove_unneeded_maps(pins)?;

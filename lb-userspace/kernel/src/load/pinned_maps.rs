@@ -58,8 +58,6 @@ const PER_AGENT: &[&str] = &[
     "EVENTS",
     "QUEUED",
     "RECENT_SYNS",
-    "DIVERTED",
-    "ORIGINS",
     "CPU_STATE",
     "SELECTION",
     "FALLBACKS",
@@ -70,8 +68,9 @@ const PER_AGENT: &[&str] = &[
     "AYA_LOGS",
 ];
 
-/// Like [`PER_AGENT`], for maps that exist once for each address family.
-const PER_AGENT_BY_FAMILY: &[&str] = &["HOST"];
+/// The maps that lead local clients to the proxy. The second list is by family. They are only adopted
+/// if both agents steer a cgroup: the next one then accepts the clients in the listen queue.
+const WAITING_CLIENTS: [&[&str]; 2] = [&["DIVERTED", "ORIGINS"], &["HOST"]];
 
 /// Maps of earlier releases, on which no connection depends. The second list is by family.
 const FORMER: [&[&str]; 2] = [
@@ -91,14 +90,19 @@ pub(super) fn adopted_names() -> impl Iterator<Item = String> {
     names(ADOPTED, ADOPTED_BY_FAMILY)
 }
 
-/// Returns the names of the maps that each agent creates anew.
+/// Returns the names of the maps that an agent may create anew.
 pub(super) fn per_agent_names() -> impl Iterator<Item = String> {
-    names(PER_AGENT, PER_AGENT_BY_FAMILY)
+    names(PER_AGENT, &[]).chain(waiting_client_names())
+}
+
+/// Returns the names of the maps that lead local clients to the proxy.
+pub(super) fn waiting_client_names() -> impl Iterator<Item = String> {
+    names(WAITING_CLIENTS[0], WAITING_CLIENTS[1])
 }
 
 /// Returns the names of the maps that a previous agent may have pinned, and that are not adopted.
 pub(super) fn discarded_names() -> impl Iterator<Item = String> {
-    per_agent_names().chain(names(FORMER[0], FORMER[1]))
+    names(PER_AGENT, &[]).chain(names(FORMER[0], FORMER[1]))
 }
 
 /// Removes a pin; no-op if it does not exist. Programs that use the map keep it.

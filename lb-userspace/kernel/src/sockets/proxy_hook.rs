@@ -24,6 +24,10 @@ use crate::clock;
 use crate::load::{Current, Datapath, OpenError};
 use crate::tables::{Family, mapped_address};
 
+/// How long local clients join the listen queue after a stop, in ticks. It covers a restart on a busy
+/// host. If no agent starts, later clients go directly to the servers.
+const RESTART_TICKS: u32 = 10_000;
+
 /// The maps and programs that the proxy shares with the hook.
 pub struct ProxyHook {
     current: Current,
@@ -83,15 +87,41 @@ impl ProxyHook {
     /// # Errors
     /// A map cannot be written.
     pub fn announce(&self, addresses: &[IpAddr], listeners: &[SocketAddr]) -> Result<(), MapError> {
-        self.host_v4
-            .lock()
-            .set(0, self.host(addresses, listeners), 0)?;
-        self.host_v6
-            .lock()
-            .set(0, self.host(addresses, listeners), 0)
+        self.store(addresses, listeners, Host::<Ipv4>::VALID_TICKS)
     }
 
-    fn host<A: Family>(&self, addresses: &[IpAddr], listeners: &[SocketAddr]) -> Host<A> {
+    /// Like [`Self::announce`], for listeners that the service manager keeps for the next agent. They
+    /// are valid for about 10 s.
+    ///
+    /// # Errors
+    /// A map cannot be written.
+    pub fn announce_for_restart(
+        &self,
+        addresses: &[IpAddr],
+        listeners: &[SocketAddr],
+    ) -> Result<(), MapError> {
+        self.store(addresses, listeners, RESTART_TICKS)
+    }
+
+    fn store(
+        &self,
+        addresses: &[IpAddr],
+        listeners: &[SocketAddr],
+        valid_ticks: u32,
+    ) -> Result<(), MapError> {
+        let valid_until = Tick(clock::now().0.wrapping_add(valid_ticks));
+        let v4 = self.host(addresses, listeners, valid_until);
+        self.host_v4.lock().set(0, v4, 0)?;
+        let v6 = self.host(addresses, listeners, valid_until);
+        self.host_v6.lock().set(0, v6, 0)
+    }
+
+    fn host<A: Family>(
+        &self,
+        addresses: &[IpAddr],
+        listeners: &[SocketAddr],
+        valid_until: Tick,
+    ) -> Host<A> {
         let listener = listeners
             .iter()
             .find(|listener| A::from_ip(listener.ip()).is_some());
@@ -102,7 +132,7 @@ impl ProxyHook {
                 .copied()
                 .find_map(A::from_ip)
                 .unwrap_or_default(),
-            valid_until: Tick(clock::now().0.wrapping_add(Host::<A>::VALID_TICKS)),
+            valid_until,
             port: Port::new(listener.map_or(0, SocketAddr::port)),
             has_successor: self.has_successor.load(Ordering::Relaxed).into(),
         }
