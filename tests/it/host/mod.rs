@@ -17,6 +17,7 @@ mod resources;
 mod routes;
 mod rules;
 mod settings;
+mod shared_source;
 mod sharing;
 mod starts;
 mod vips;

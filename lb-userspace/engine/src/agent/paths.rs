@@ -245,6 +245,32 @@ impl Agent {
         networks
     }
 
+    /// Returns true if an SNAT rule gives the host's own connections to a server the source address
+    /// that the kernel path uses, too. `own_address` returns the host's address on the NIC with an
+    /// index, in the family of a server.
+    pub fn has_snat_to_source(&self, own_address: impl Fn(u32, IpAddr) -> Option<IpAddr>) -> bool {
+        if self.paths.rules.firewall.is_empty() {
+            return false;
+        }
+        let mut targets = self.installed.targets.values();
+        targets.any(|target| {
+            let nic = target.next_hop.hop.ifindex;
+            let is_translated = |source| {
+                let server = target.server;
+                let findings = self.paths.find(Side::Server {
+                    server,
+                    source,
+                    nic,
+                });
+                findings.iter().any(|found| found.kind == RuleKind::Snat)
+            };
+            // A rule only leaves those packets alone that already have its address.
+            target.mode == Mode::Nat
+                && own_address(nic, target.server.ip()).is_some_and(is_translated)
+                && !is_translated(target.next_hop.snat)
+        })
+    }
+
     /// Returns why services take the proxy, and which rules of the host they bypass.
     pub fn path_concerns(&self) -> Vec<Concern> {
         let services = self.kernel_services().map(|service| {

@@ -21,6 +21,7 @@ pub use missed_clients::{MissedClients, describe_fix};
 use parking_lot::Mutex;
 pub use rules::{predict_rule_concerns, watch_rules};
 use source_ports::ReservedPorts;
+pub use source_ports::SparePorts;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
@@ -54,8 +55,8 @@ struct Settings {
     /// The servers that have the port of a service.
     servers: BTreeSet<SocketAddr>,
     firewall: Option<Firewall>,
-    /// The source ports for connections to servers. `None` if they cannot collide with the host's
-    /// own connections, because all source addresses are VIPs, or only the proxy is used.
+    /// The source ports for connections to servers. `None` if they need not be reserved, because
+    /// all source addresses are VIPs, or only the proxy is used.
     snat_ports: Option<RangeInclusive<u16>>,
 }
 
@@ -63,16 +64,7 @@ impl Settings {
     fn of(config: &Config) -> Self {
         // The proxy's connections pass the host's firewall, and arrive through any interface.
         let services = || (config.services.values()).filter(|service| service.mode != Mode::Proxy);
-        let is_vip = |address| {
-            config
-                .services
-                .values()
-                .any(|service| service.vip() == Some(address))
-        };
-        let snat = &config.snat;
-        let uses_only_vips =
-            !snat.addresses.is_empty() && snat.addresses.iter().copied().all(is_vip);
-        let may_collide = services().next().is_some() && !uses_only_vips;
+        let may_collide = services().next().is_some() && !config.sends_only_from_vips();
         let ports: BTreeSet<u16> = services().map(|service| service.listen.port()).collect();
         let servers = services().flat_map(|service| {
             let pool = config.pools.get(&service.pool).into_iter();
@@ -94,7 +86,7 @@ impl Settings {
                 .filter(|server| ports.contains(&server.port()))
                 .collect(),
             firewall: config.firewall,
-            snat_ports: may_collide.then(|| snat.ports.clone()),
+            snat_ports: may_collide.then(|| config.snat.ports.clone()),
         }
     }
 

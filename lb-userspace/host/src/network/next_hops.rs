@@ -110,6 +110,8 @@ pub struct Callbacks {
     pub on_move: Box<dyn Fn(Move) + Send + Sync>,
     /// Called with the Ethernet addresses of this host when they have changed.
     pub on_own_macs: OwnMacsHandler,
+    /// Called if a route gives the host's own connections to a server a configured source address.
+    pub on_shared_source: Box<dyn Fn() + Send + Sync>,
 }
 
 /// Watches the routes to the servers.

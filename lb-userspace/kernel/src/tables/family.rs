@@ -165,6 +165,17 @@ impl<A: Family> FamilyTables<A> {
         Ok(())
     }
 
+    /// Changes the ports of the configured source addresses. They must be in ADDRESSES already.
+    pub(super) fn set_source_ports(
+        &mut self,
+        ports: &RangeInclusive<u16>,
+    ) -> Result<(), TableError> {
+        for snat in &mut self.known_snats[..self.configured_count.into()] {
+            *snat = snat_entry(snat.address, ports);
+        }
+        self.store_snats()
+    }
+
     /// Returns the content of SNATS, including entries that are not written yet.
     pub(super) fn snats(&self) -> &[Snat<A>] {
         &self.known_snats

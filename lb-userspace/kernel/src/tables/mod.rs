@@ -5,6 +5,7 @@ mod convert;
 mod family;
 
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 use aya::maps::{Array, MapData, MapError, PerCpuArray, PerCpuValues};
 pub use convert::{kernel_service, kernel_target, kernel_timeouts, rule_prefix};
@@ -187,6 +188,16 @@ impl Tables {
             self.set_target(id, target)?;
         }
         Ok(())
+    }
+
+    /// Lets new connections from the configured source addresses use only `ports`, which must be a part
+    /// of the configured ports. Open and replicated connections keep working with all of those.
+    ///
+    /// # Errors
+    /// A map cannot be written.
+    pub fn restrict_source_ports(&mut self, ports: &RangeInclusive<u16>) -> Result<(), TableError> {
+        self.v4.set_source_ports(ports)?;
+        self.v6.set_source_ports(ports)
     }
 
     /// Sets how long an ended connection keeps its entry before the kernel may reclaim it.

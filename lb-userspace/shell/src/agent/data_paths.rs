@@ -360,6 +360,7 @@ impl DataPaths {
         if let Some(kernel) = &mut self.kernel {
             // A server that was already unused becomes DOWN without a plan.
             kernel.abort_handshakes(agent);
+            kernel.avoid_host_ports(agent, &self.nics.borrow());
         }
         self.proxy.refresh(config);
         if self.peers().is_some_and(PeerLink::has_failed) {

@@ -35,6 +35,7 @@ use tracing::{debug, error, warn};
 use crate::agent::data_paths::Surroundings;
 use crate::agent::gateways::follow_gateways;
 use crate::agent::run::{RunError, io_error};
+use crate::agent::shared_source::SharedSource;
 use crate::agent::sweeps::{UsageMonitor, report_sweeps};
 use crate::operator::connection_log::LogMaps;
 use crate::paths::KernelReader;
@@ -53,6 +54,7 @@ pub(super) struct KernelPath {
     pub(super) quiet_closer: Arc<QuietCloser>,
     watched_addresses: watch::Sender<WatchedAddresses>,
     blocked_clients: BlockedClients,
+    shared_source: SharedSource,
     /// Both are `None` if the firewall is bypassed.
     pub(super) gate: Option<Gate>,
     _conntrack_cleaner: Option<ConntrackCleaner>,
@@ -179,6 +181,7 @@ impl KernelPath {
             },
         );
         let mut own_macs = OwnMacs::open(&datapath)?;
+        let shared_source = SharedSource::default();
         let callbacks = Callbacks {
             on_move: Box::new(move |change| {
                 if let Some(flow_sweeper) = weak_sweeper.upgrade() {
@@ -186,6 +189,7 @@ impl KernelPath {
                 }
             }),
             on_own_macs: Box::new(move |macs| own_macs.update(macs)),
+            on_shared_source: shared_source.route_callback(),
         };
         NextHopWatcher::spawn(
             datapath.interfaces.clone(),
@@ -210,6 +214,7 @@ impl KernelPath {
         let path = Self {
             lacks_container_access,
             blocked_clients,
+            shared_source,
             gate,
             _conntrack_cleaner: cleaner,
             datapath,
@@ -344,6 +349,11 @@ impl KernelPath {
         self.socket_resets.set_down(targets.unwrap_or_default());
     }
 
+    /// Keeps new connections away from the source ports of the host, if it sends from the VIP.
+    pub(super) fn avoid_host_ports(&mut self, agent: &Agent, nics: &Nics) {
+        self.shared_source.update(agent, nics, &mut self.tables);
+    }
+
     /// Returns a warning if containers may have connections that cannot be reset. Clients of the proxy
     /// also connect directly while no agent runs.
     pub(super) fn container_concern(&self, config: &Config) -> Option<Concern> {
@@ -372,6 +382,7 @@ impl KernelPath {
         concerns.extend(self.blocked_clients.concern(nics, detours));
         concerns.extend(detours.and_then(Detours::concern));
         concerns.extend(self.host_checks.iter().flat_map(HostChecks::concerns));
+        concerns.extend(self.shared_source.concern());
         concerns.extend(self.egress_failure.clone());
         concerns.extend(
             self.datapath

@@ -34,6 +34,7 @@ mod replies;
 mod reports;
 pub mod run;
 mod sessions;
+mod shared_source;
 mod signals;
 mod start;
 mod supervisor;

@@ -14,6 +14,8 @@ const LOCAL_PORTS: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 const RESERVED_PORTS: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 /// Ports are only reserved if at least this many ports remain for the host.
 const HOST_PORTS_MIN: usize = 8192;
+/// With fewer source ports, more clients would be rejected than would collide with the host.
+const SPARE_PORTS_MIN: u16 = 4096;
 
 /// The ports that this agent has reserved.
 #[derive(Debug, Default)]
@@ -29,9 +31,10 @@ impl ReservedPorts {
         let read = |path| fs::read_to_string(path).map(|text| text.trim().to_owned());
         let (local, reserved) = (read(LOCAL_PORTS).ok()?, read(RESERVED_PORTS).ok()?);
         let overlap = Overlap::find(&local, &reserved, snat_ports)?;
+        let common = format!("{}-{}", overlap.ports.start(), overlap.ports.end());
         let new = match &reserved[..] {
-            "" => overlap.ports,
-            reserved => format!("{reserved},{}", overlap.ports),
+            "" => common,
+            reserved => format!("{reserved},{common}"),
         };
         if overlap.remaining_ports >= HOST_PORTS_MIN && self.reserve(&reserved, &new).is_ok() {
             return None;
@@ -78,11 +81,45 @@ impl ReservedPorts {
     }
 }
 
+/// The part of `snat.ports` that the host does not use for its own connections.
+#[derive(Debug, PartialEq, Eq)]
+pub enum SparePorts {
+    /// The host uses none of the ports.
+    All,
+    /// The larger one of the ranges below and above the ports of the host.
+    Range(RangeInclusive<u16>),
+    /// No range is large enough.
+    TooFew,
+}
+
+impl SparePorts {
+    /// Compares `snat_ports` with the present settings of the host.
+    #[must_use]
+    pub fn read(snat_ports: &RangeInclusive<u16>) -> Self {
+        let read = |path| fs::read_to_string(path).unwrap_or_default();
+        Self::find(&read(LOCAL_PORTS), read(RESERVED_PORTS).trim(), snat_ports)
+    }
+
+    fn find(local: &str, reserved: &str, snat_ports: &RangeInclusive<u16>) -> Self {
+        let Some(Overlap { ports, .. }) = Overlap::find(local, reserved, snat_ports) else {
+            return Self::All;
+        };
+        let below = ports.start() - snat_ports.start();
+        let above = snat_ports.end() - ports.end();
+        if below.max(above) < SPARE_PORTS_MIN {
+            Self::TooFew
+        } else if below > above {
+            Self::Range(*snat_ports.start()..=ports.start() - 1)
+        } else {
+            Self::Range(ports.end() + 1..=*snat_ports.end())
+        }
+    }
+}
+
 /// Ports that the host and `snat.ports` have in common.
 #[derive(Debug, PartialEq, Eq)]
 struct Overlap {
-    /// As a range: `1024-32767`.
-    ports: String,
+    ports: RangeInclusive<u16>,
     /// Number of ports that would remain for the host.
     remaining_ports: usize,
 }
@@ -110,7 +147,7 @@ impl Overlap {
             .filter(|port| !snat_ports.contains(port))
             .count();
         Some(Self {
-            ports: format!("{first}-{last}"),
+            ports: *first..=*last,
             remaining_ports,
         })
     }
@@ -121,20 +158,35 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_spare_ports_are_beside_those_of_the_host() {
+        use SparePorts::{All, Range, TooFew};
+        for (local, reserved, snat_ports, expected) in [
+            ("32768 60999", "", 32_768..=65_535, Range(61_000..=65_535)),
+            ("32768 60999", "", 10_000..=65_535, Range(10_000..=32_767)),
+            ("32768 60999", "", 1024..=32_767, All),
+            ("1024 65535", "32768-65535", 32_768..=65_535, All),
+            ("1024 65000", "", 32_768..=65_535, TooFew),
+            ("1024 65535", "", 1024..=65_535, TooFew),
+        ] {
+            assert_eq!(SparePorts::find(local, reserved, &snat_ports), expected);
+        }
+    }
+
+    #[test]
     fn ports_of_both_ranges_are_found() {
         let find = |local, reserved| {
             Overlap::find(local, reserved, &(1024..=32_767))
                 .map(|found| (found.ports, found.remaining_ports))
         };
-        let found = |ports: &str, remaining_ports| Some((ports.to_owned(), remaining_ports));
+        let found = |ports, remaining_ports| Some((ports, remaining_ports));
         assert_eq!(find("32768\t60999", ""), None);
-        assert_eq!(find("1024\t65535", ""), found("1024-32767", 32_768));
+        assert_eq!(find("1024\t65535", ""), found(1024..=32_767, 32_768));
         assert_eq!(
             find("10000 40000", "9000-12000,30000"),
-            found("12001-32767", 7233)
+            found(12_001..=32_767, 7233)
         );
         assert_eq!(find("1024 65535", "1024-32767"), None);
-        assert_eq!(find("2000 20000", ""), found("2000-20000", 0));
-        assert_eq!(find("32767 60999", "80"), found("32767-32767", 28_232));
+        assert_eq!(find("2000 20000", ""), found(2000..=20_000, 0));
+        assert_eq!(find("32767 60999", "80"), found(32_767..=32_767, 28_232));
     }
 }

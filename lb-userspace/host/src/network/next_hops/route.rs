@@ -37,6 +37,12 @@ impl NextHopWatcher {
         let vrf = self.links.values().find_map(|link| link.vrf);
         let query = |source| query_route(&self.handle, server, source, vrf);
         let default_route = query(None).await;
+        if let Ok(route) = &default_route
+            && !route.local
+            && route.source.is_some_and(|own| self.snats.contains(&own))
+        {
+            (self.callbacks.on_shared_source)();
+        }
         let source = self
             .select_source(server, default_route.as_ref().ok())
             .await?;
