@@ -1,7 +1,8 @@
 //! Tests the packaged units on a host whose clients are its own programs and containers.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::io::Read as _;
+use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
 
 use lb_tests::fake::ReportedRole;
@@ -123,6 +124,47 @@ fn the_recipe_for_clouds_serves_the_host_and_its_containers_only() {
     let mut waiting = open();
     site.set_role(2, ReportedRole::leader(2));
     assert_eq!(waiting.each_mut().map(node), [Some(2); 2]);
+}
+
+/// An application that is not ordered after `lb.service`, and writes once more when it is stopped.
+const APPLICATION: &str = r#"[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=true
+ExecStop=bash -c 'sleep 2; exec 3<> /dev/tcp/127.0.0.1/5000; echo last write >&3; sleep 1'
+"#;
+
+#[test]
+fn an_application_can_write_while_the_host_shuts_down() {
+    privileged!();
+    let mut site = Site::builder().start();
+    let server = SocketAddr::new(site.lab.node_address(address::Family::V4, 1), 7000);
+    let listener = site
+        .lab
+        .node(1)
+        .enter(|| TcpListener::bind(server))
+        .unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let toml = format!(
+        "pool.db.server = ['{server}']
+        service.write = {{ listen = '127.0.0.1:5000', pool = 'db', route = 'any', mode = 'proxy' }}"
+    );
+    let debian = install(&mut site, &toml);
+    fs::write(debian.path("/etc/systemd/system/app.service"), APPLICATION).unwrap();
+    debian.run(&["systemctl", "start", "lb", "app"]);
+    wait_for_service(&debian, "write");
+    debian.try_run(&["systemctl", "poweroff"]);
+    // The other connections are health checks.
+    let has_arrived = wait_until(WAIT_TIMEOUT, || {
+        let Ok((mut connection, _)) = listener.accept() else {
+            return false;
+        };
+        connection.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        let mut text = String::new();
+        let _ = connection.read_to_string(&mut text);
+        text == "last write\n"
+    });
+    assert!(has_arrived);
 }
 
 /// Starts a process of `debian` in another network namespace. It uses one connection until that fails.
