@@ -153,10 +153,7 @@ fn too_many_services_are_rejected() {
     let problems = problems(&config_with_many(4097, "route = \"leader\"", 1));
     assert_eq!(
         problems,
-        [
-            "16390:10: too many services: 4097 up to this service, but the maximum is 4096; use \
-             fewer services, or fewer servers in their pools"
-        ]
+        ["16390:10: too many services: 4097, but the maximum is 4096; use fewer services"]
     );
 }
 

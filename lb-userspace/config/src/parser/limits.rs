@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use lb_common::tables::service::ServiceId;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Error};
 
@@ -46,6 +47,22 @@ pub(crate) fn parse_toml(text: &str) -> (Spanned<DeTable<'_>>, Vec<Error>) {
     match DeTable::parse(text) {
         Ok(document) => (document, Vec::new()),
         Err(first) => (Spanned::new(0..0, DeTable::new()), vec![first]),
+    }
+}
+
+/// Reports a file with more services than the kernel's table has room for. The defaults of the systems
+/// would multiply its size before the exact count rejects it.
+pub(crate) fn report_excess_services(document: &DeTable<'_>, problems: &Problems) {
+    let maximum = ServiceId::CAPACITY as usize;
+    let services = document.get("service");
+    let Some(services) = services.and_then(|services| services.get_ref().as_table()) else {
+        return;
+    };
+    if let Some((name, _)) = services.iter().nth(maximum) {
+        let count = services.len();
+        let reason =
+            format!("too many services: {count}, but the maximum is {maximum}; use fewer services");
+        problems.report(&name.span(), reason);
     }
 }
 

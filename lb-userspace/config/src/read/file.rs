@@ -136,6 +136,7 @@ impl Config {
         let variable = |name: &str| env::var(name).ok();
         let values = environment::replace_variables(document.get_mut(), &variable, &problems);
         limits::report_long_keys(document.get_ref(), &problems);
+        limits::report_excess_services(document.get_ref(), &problems);
         if !problems.is_empty() {
             return Err(problems.into_sorted(text));
         }
