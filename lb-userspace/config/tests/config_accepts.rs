@@ -184,6 +184,7 @@ fn missing_keys_get_the_documented_defaults() {
             connect_timeout: None,
             rise: 2,
             fall: 3,
+            space_failures: false,
             init_state: InitState::Down,
             variables: Default::default(),
             agent: AgentCheck::default(),

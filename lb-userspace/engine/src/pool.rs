@@ -77,6 +77,7 @@ pub(crate) struct PoolSettings {
     pub(crate) advice: Arc<lb_config::Advice>,
     thresholds: Thresholds,
     fast_interval: Duration,
+    space_failures: bool,
     /// How servers are asked for their roles, if at all.
     role: Option<RoleCheck>,
     identity: Option<IdentityCheck>,
@@ -102,6 +103,7 @@ impl PoolSettings {
             },
             advice: Arc::new(pool.advice.clone()),
             fast_interval: check.fast_interval,
+            space_failures: check.space_failures,
             role: pool.role.clone(),
             identity: pool.identity.clone(),
             discover: pool.discover.clone(),

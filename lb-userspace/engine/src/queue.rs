@@ -55,8 +55,11 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits of a service's queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueLimits {
-    /// How long a connection waits at most. While the service is paused, this timeout is suspended.
+    /// How long a connection waits. While the service is paused, this timeout is suspended.
     pub timeout: Duration,
+    /// While the servers or the service are full, `timeout` is suspended until a connection has waited
+    /// for this time.
+    pub full_timeout: Duration,
     /// The end of the service's pause.
     pub paused_until: Option<Instant>,
     /// How many connections wait at most.
@@ -383,6 +386,8 @@ struct Queue {
     last_sweep: Option<Instant>,
     /// The last round in which the service was paused.
     last_paused: Option<Instant>,
+    /// The last round that has found the servers or the service full.
+    last_full: Option<Instant>,
     /// Since when the rounds have found no server.
     no_server_since: Option<Instant>,
     pace: Option<Pace>,
@@ -499,9 +504,12 @@ impl Queue {
     /// counted from its arrival, or from the last round in which the service was paused, whichever
     /// is later.
     fn expiry_at(&self, now: Instant) -> impl Fn(&Waiting) -> bool + use<> {
-        let (last_paused, timeout) = (self.last_paused, self.limits.timeout);
+        let (last_paused, last_full, limits) = (self.last_paused, self.last_full, self.limits);
         move |&Waiting { since, .. }| {
-            now - last_paused.map_or(since, |paused| paused.max(since)) >= timeout
+            let since = last_paused.map_or(since, |paused| paused.max(since));
+            let not_full_since = last_full.map_or(since, |full| full.max(since));
+            let longest = limits.timeout.max(limits.full_timeout);
+            now - not_full_since >= limits.timeout || now - since >= longest
         }
     }
 
@@ -609,6 +617,7 @@ impl Queue {
                     break;
                 }
                 Attempt::Full => {
+                    self.last_full = Some(now);
                     admitter.hold_back(connection.service);
                     break;
                 }

@@ -69,6 +69,9 @@ pub struct Check {
     pub rise: u32,
     /// Consecutive failed checks until an UP server is DOWN. Default 3.
     pub fall: u32,
+    /// If true, a failed check only counts towards `fall` if `fast_interval` has passed since the end
+    /// of the last one that has counted.
+    pub space_failures: bool,
     /// The state of a server before its first check. Default `down`.
     pub init_state: InitState,
     /// Settings for agent checks.
@@ -122,6 +125,7 @@ impl Check {
             connect_timeout: None,
             rise: Self::RISE,
             fall: Self::FALL,
+            space_failures: false,
             init_state: InitState::Down,
             agent: AgentCheck::default(),
             observe: Observe::None,

@@ -62,6 +62,9 @@ pub struct Service {
     /// zero, the connection is rejected immediately.
     #[serde(serialize_with = "print::duration")]
     pub queue_timeout: Duration,
+    /// A longer time that a new connection waits while a limit is reached.
+    #[serde(serialize_with = "print::duration")]
+    pub full_queue_timeout: Option<Duration>,
     /// When new connections wait. Default `unavailable`.
     pub queue_when: QueueWhen,
     /// How many connections may wait at the same time.

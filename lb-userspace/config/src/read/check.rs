@@ -76,6 +76,7 @@ pub(super) fn read(mut fields: Fields<'_>, role_key: RoleTable) -> Check {
     check.send_proxy = fields.read("send_proxy", value::boolean);
     fields.set("rise", value::number(COUNT_RANGE), &mut check.rise);
     fields.set("fall", value::number(COUNT_RANGE), &mut check.fall);
+    fields.set("space_failures", value::boolean, &mut check.space_failures);
     fields.set("init_state", value::word, &mut check.init_state);
     check.agent = read_agent(&mut fields, check.tls.as_ref());
     (check.observe, check.breaker) = read_breaker(&mut fields);

@@ -91,6 +91,7 @@ pub(super) fn read(
     let on_no_target = fields.read("on_no_target", value::word).unwrap_or_default();
     let on_full = fields.read("on_full", value::word).unwrap_or_default();
     let queue_timeout = fields.read("queue_timeout", value::duration(QUEUE_TIMEOUT_RANGE));
+    let full_queue_timeout = read_full_queue_timeout(&mut fields, queue_timeout);
     let queue_when = fields.read("queue_when", value::word).unwrap_or_default();
     let max_queue = fields.read("max_queue", value::number(MAX_QUEUE_RANGE));
     let retries = fields.read("retries", value::number(0..=Service::RETRIES));
@@ -139,6 +140,7 @@ pub(super) fn read(
             on_no_target,
             on_full,
             queue_timeout: queue_timeout.unwrap_or_default(),
+            full_queue_timeout,
             queue_when,
             max_queue: max_queue.unwrap_or(Service::MAX_QUEUE),
             retries: retries.unwrap_or(Service::RETRIES),
@@ -249,6 +251,26 @@ fn read_failback(fields: &mut Fields<'_>, algorithm: Algorithm) -> bool {
         fields.report(&failback.span(), reason);
     }
     failback.is_none_or(Spanned::into_inner)
+}
+
+/// Reads `full_queue_timeout`, which extends `queue_timeout`.
+fn read_full_queue_timeout(
+    fields: &mut Fields<'_>,
+    queue_timeout: Option<Duration>,
+) -> Option<Duration> {
+    let full = fields.read_spanned("full_queue_timeout", value::duration(QUEUE_TIMEOUT_RANGE))?;
+    let queue_timeout = queue_timeout.unwrap_or_default();
+    if queue_timeout.is_zero() {
+        let reason = "full_queue_timeout: no effect without a queue; also set queue_timeout";
+        fields.report(&full.span(), reason);
+    } else if *full.get_ref() < queue_timeout {
+        let shortest = humantime::format_duration(queue_timeout);
+        let reason = format!(
+            "full_queue_timeout: shorter than queue_timeout; write at least \"{shortest}\""
+        );
+        fields.report(&full.span(), reason);
+    }
+    Some(full.into_inner())
 }
 
 fn read_source(mut fields: Fields<'_>) -> SourceLimits {

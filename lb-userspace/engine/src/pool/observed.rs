@@ -200,7 +200,9 @@ impl Pool {
         let member = &mut self.members[index];
         let interval = member.server.check.interval.unwrap_or(Duration::MAX);
         let fast_interval = self.settings.fast_interval.min(interval);
-        let counts = member.suspicion.record_failure(report, fall, fast_interval);
+        let is_spaced = self.settings.space_failures;
+        let suspicion = &mut member.suspicion;
+        let counts = suspicion.record_failure(report, fall, fast_interval, is_spaced);
         if let Some(answer) = member
             .answer
             .as_mut()

@@ -60,12 +60,14 @@ impl Suspicion {
     ///
     /// Refused clients and watch messages cause extra checks, which could reach `fall` within
     /// milliseconds. So only one failure per `fast_interval` counts. A timeout always counts,
-    /// because the server has had its time.
+    /// because the server has had its time. If `is_spaced`, the interval begins at the end of a
+    /// check instead, as in HAProxy.
     pub fn record_failure(
         &mut self,
         report: &CheckReport,
         fall: u32,
         fast_interval: Duration,
+        is_spaced: bool,
     ) -> bool {
         self.refused |= report.service_port_refuses();
         if report.outcome == Outcome::ServicePortTimeout {
@@ -78,9 +80,14 @@ impl Suspicion {
         }
         // The tolerance is for regular checks, which do not start exactly on time.
         let due = self.next_count.unwrap_or(report.began - fast_interval / 10);
-        let counts = report.began >= due || report.outcome.is_timeout();
+        let counts = report.began >= due || (report.outcome.is_timeout() && !is_spaced);
         if counts {
-            self.next_count = Some(due.min(report.began) + fast_interval);
+            let took = if is_spaced {
+                report.took
+            } else {
+                Duration::ZERO
+            };
+            self.next_count = Some(due.min(report.began) + took + fast_interval);
         }
         counts
     }
@@ -99,5 +106,42 @@ impl Suspicion {
     /// Returns true if a check has found the listen queue full.
     pub const fn has_full_backlog(&self) -> bool {
         self.full_backlog.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns when the third failure counts, if each check starts at the end of the last one.
+    fn seconds_until_down(timeout: u64, fast_interval: u64, is_spaced: bool) -> u64 {
+        let start = Instant::now();
+        let [timeout, fast_interval] = [timeout, fast_interval].map(Duration::from_secs);
+        let mut suspicion = Suspicion::default();
+        let mut counted = (0..100).filter(|&number| {
+            let report = CheckReport {
+                outcome: Outcome::ConnectTimeout,
+                detail: String::new(),
+                role: None,
+                identity: Default::default(),
+                http_status: None,
+                began: start + timeout * number,
+                took: timeout,
+                service: None,
+            };
+            suspicion.record_failure(&report, 3, fast_interval, is_spaced)
+        });
+        (timeout * (counted.nth(2).unwrap() + 1)).as_secs()
+    }
+
+    #[test]
+    fn spaced_timeouts_take_as_long_as_in_haproxy() {
+        assert_eq!(seconds_until_down(2, 2, false), 6);
+        for (timeout, fast_interval) in [(2, 2), (1, 3), (5, 3), (3, 1)] {
+            let in_haproxy = 3 * timeout + 2 * fast_interval;
+            let seconds = seconds_until_down(timeout, fast_interval, true);
+            let is_close = (in_haproxy..in_haproxy + 2 * timeout).contains(&seconds);
+            assert!(is_close, "{timeout}, {fast_interval}: {seconds}");
+        }
     }
 }

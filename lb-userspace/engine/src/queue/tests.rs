@@ -19,6 +19,8 @@ struct Servers {
     stages: HashMap<SocketAddr, Stage>,
     timestamps: Vec<TimestampChange>,
     held_back: usize,
+    /// If true, the servers are full instead of missing when none is `free`.
+    are_full: bool,
 }
 
 impl Admitter for Servers {
@@ -34,6 +36,9 @@ impl Admitter for Servers {
         }
         if self.limited.contains(&client) {
             return Attempt::ClientLimited;
+        }
+        if self.free == 0 && self.are_full {
+            return Attempt::Full;
         }
         if self.free == 0 {
             return Attempt::NoServer;
@@ -80,6 +85,7 @@ impl Test {
     fn new(timeout_ms: u64, length: usize) -> Self {
         Self::with(QueueLimits {
             timeout: Duration::from_millis(timeout_ms),
+            full_timeout: Duration::ZERO,
             paused_until: None,
             length,
         })
@@ -281,6 +287,7 @@ fn a_connection_is_rejected_after_the_timeout() {
 fn the_timeout_does_not_run_during_a_pause() {
     let limits = |paused_until| QueueLimits {
         timeout: Duration::from_millis(300),
+        full_timeout: Duration::ZERO,
         paused_until,
         length: 100,
     };
@@ -429,6 +436,7 @@ fn an_open_connection_is_not_rejected_at_its_timeout() {
 fn the_timeout_starts_when_a_service_without_a_queue_resumes() {
     let mut test = Test::with(QueueLimits {
         timeout: Duration::from_secs(1),
+        full_timeout: Duration::ZERO,
         paused_until: Some(Instant::now() + Duration::from_secs(3600)),
         length: 100,
     });
@@ -659,4 +667,24 @@ fn the_listeners_of_a_wildcard_have_one_queue() {
     test.servers.free = 1;
     test.round(10);
     assert_eq!(test.servers.admitted, [client(1, 1)]);
+}
+
+#[test]
+fn the_longer_timeout_only_applies_while_the_servers_are_full() {
+    // The time until which the servers are full, and the time of the rejection.
+    for (full_until_ms, rejected_ms) in [(0, 3000), (20_000, 22_900), (90_000, 60_000)] {
+        let mut test = Test::with(QueueLimits {
+            timeout: Duration::from_secs(3),
+            full_timeout: Duration::from_secs(60),
+            paused_until: None,
+            length: 10,
+        });
+        test.add(0, client(1, 1));
+        let rejection = (0..90_000).step_by(100).find(|&ms| {
+            test.servers.are_full = ms < full_until_ms;
+            test.round(ms);
+            !test.servers.rejected.is_empty()
+        });
+        assert_eq!(rejection, Some(rejected_ms), "{full_until_ms}");
+    }
 }

@@ -93,6 +93,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         max_connections: None,
         on_no_target: RejectAction::Reset,
         queue_timeout: Duration::ZERO,
+        full_queue_timeout: None,
         queue_when: QueueWhen::Unavailable,
         max_queue: Service::MAX_QUEUE,
         on_full: RejectAction::Reset,

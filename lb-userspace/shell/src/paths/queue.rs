@@ -63,6 +63,7 @@ impl QueueSettings {
                     .map_or(Duration::ZERO, |_| MIN_TIMEOUT_AFTER_PAUSE);
                 let limits = QueueLimits {
                     timeout: service.queue_timeout.max(min_timeout),
+                    full_timeout: service.full_queue_timeout.unwrap_or_default(),
                     paused_until: service.pause.map(|pause| pause.until),
                     length: service.max_queue as usize,
                 };
