@@ -19,6 +19,8 @@ pub struct DirectImport {
     pub text: String,
     /// The minor differences to HAProxy.
     pub warnings: Vec<Warning>,
+    /// What is guessed about the pools, and which protections they lack.
+    pub remarks: Vec<String>,
     /// The address for the web port, if the file determines one.
     pub web_address: Option<SocketAddr>,
     /// What the web port takes over from HAProxy's page.
@@ -75,9 +77,14 @@ pub fn import_directly(
             is_minor: false,
         }]);
     }
+    let mut remarks = result.remarks;
+    if !remarks.is_empty() {
+        remarks.push("to follow this advice, convert the file with `lb import`".to_owned());
+    }
     Ok(DirectImport {
         text: result.text,
         warnings,
+        remarks,
         web_address: statistics.address,
         page: statistics.page,
     })

@@ -2,7 +2,7 @@
 
 use lb_config::{ConnectionAction, QueueWhen, Route};
 
-use super::model::{Check, Pool, Service, SourceConfig};
+use super::model::{Check, CheckRequest, KnownServer, Pool, RoleQuery, Service, SourceConfig};
 use super::systems;
 
 /// Returns a sentence about what the pool with these services gives up, if its system is known.
@@ -54,6 +54,45 @@ pub(super) fn describe(
             losses.join("; ")
         )
     })
+}
+
+/// Returns a sentence about the protection against a replaced primary that the pool lacks, because
+/// its check cannot show it.
+pub(super) fn describe_missing_protection(
+    pool: &Pool,
+    services: &[&Service],
+    is_improved: bool,
+) -> Option<String> {
+    const NO_TIMELINES: &str = "timelines are not compared";
+    let CheckRequest::Role { kind, .. } = &pool.check.request else {
+        return None;
+    };
+    if !services
+        .iter()
+        .any(|service| service.route == Route::Leader)
+    {
+        return None;
+    }
+    let (missing, system) = match kind {
+        RoleQuery::Answer {
+            server: KnownServer::Redis,
+            ..
+        } => ("Sentinels are not followed", systems::REDIS),
+        RoleQuery::Answer {
+            server: KnownServer::Postgres,
+            ..
+        } => (NO_TIMELINES, systems::POSTGRESQL),
+        RoleQuery::Database {
+            system: systems::POSTGRESQL,
+            ..
+        } if !is_improved => (NO_TIMELINES, systems::POSTGRESQL),
+        _ => return None,
+    };
+    Some(format!(
+        "Not protected: with this check, {missing}. While a replaced primary still runs, it can get \
+         all writes, which are then lost. To prevent that, write `system = \"{system}\"` and `login` \
+         instead of `check` and `role`."
+    ))
 }
 
 /// Returns a sentence about the limits of `--improve`, if the pool's system is unknown.
@@ -116,6 +155,7 @@ pub(super) fn improve(source: &mut SourceConfig) {
         .filter(|it| pools.contains(&it.pool))
     {
         (service.queue_timeout, service.queue_when) = (None, None);
+        service.full_queue_timeout = None;
         service.on_change = None;
         // `on_down` also applies to maintenance, and scripts rely on `disable server` keeping sessions.
         service

@@ -197,6 +197,8 @@ pub(super) struct Check {
     pub(super) connect_timeout: Option<Duration>,
     pub(super) rise: Option<u32>,
     pub(super) fall: Option<u32>,
+    /// Whether `fast_interval` must pass between the failed checks that count towards `fall`.
+    pub(super) space_failures: Option<bool>,
     #[serde(serialize_with = "bytes")]
     pub(super) agent_send: Vec<u8>,
     #[serde(serialize_with = "duration")]
@@ -223,6 +225,7 @@ impl Check {
             connect_timeout: None,
             rise: None,
             fall: None,
+            space_failures: None,
             ..self.clone()
         }
     }
@@ -398,6 +401,8 @@ pub(super) struct Service {
     pub(super) on_full: Option<RejectAction>,
     #[serde(serialize_with = "duration")]
     pub(super) queue_timeout: Option<Duration>,
+    #[serde(serialize_with = "duration")]
+    pub(super) full_queue_timeout: Option<Duration>,
     pub(super) queue_when: Option<QueueWhen>,
     /// How many other servers are tried if a server refuses a connection.
     pub(super) retries: Option<u8>,
@@ -433,6 +438,7 @@ impl Service {
             max_connections: None,
             on_full: None,
             queue_timeout: None,
+            full_queue_timeout: None,
             queue_when: None,
             retries: None,
             source: None,

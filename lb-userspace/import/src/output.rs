@@ -91,6 +91,7 @@ pub(super) fn write(
         let sections = Sections::shortest(pool, &services, improved);
         let mut comments = assumptions::describe(pool, &services, sections.has_system);
         let losses = gains::describe(pool, &services, source).filter(|_| !options.improve);
+        let unprotected = gains::describe_missing_protection(pool, &services, options.improve);
         // The first comment of such a pool is the guess that it has one leader.
         let has_leader = services
             .iter()
@@ -99,6 +100,7 @@ pub(super) fn write(
             .first()
             .filter(|_| has_leader)
             .into_iter()
+            .chain(&unprotected)
             .chain(&losses);
         remarks.extend(important.map(|text| format!("pool {}: {text}", pool.name)));
         let gaps = [
@@ -110,6 +112,7 @@ pub(super) fn write(
                 .flatten()
                 .map(|text| format!("pool {}: {text}", pool.name)),
         );
+        comments.extend(unprotected);
         comments.extend(losses);
         let comments = comments.into_iter();
         let comments: String = comments.map(|comment| format_comment(&comment)).collect();

@@ -12,6 +12,17 @@ use super::model::{Check, CheckRequest, Login, Pool, Role, RoleQuery, Server};
 use super::server_protocols;
 use super::systems::{self, MONGODB, PATRONI};
 
+/// The keys of a database's `role` that work with the query of an imported check. Without them, a pool
+/// that is written without `system` would keep the writes on a primary that has been replaced.
+const DATABASE_ROLE_KEYS: [&str; 6] = [
+    "leader",
+    "replica",
+    "evidence",
+    "node",
+    "leader_node",
+    "sentinel",
+];
+
 #[derive(Serialize)]
 struct PoolKeys<'a> {
     #[serde(serialize_with = "duration")]
@@ -120,7 +131,7 @@ fn role_check(kind: &RoleQuery, check: &Check) -> (Table, Table) {
             leader,
             replica,
         } => {
-            let mut role = systems::defaults(system, "role", &["leader", "replica"]);
+            let mut role = systems::defaults(system, "role", &DATABASE_ROLE_KEYS);
             for (key, condition) in [("leader", leader), ("replica", replica)] {
                 let condition = condition.as_ref().map(condition_keys);
                 role.extend(condition.map(|condition| (key.to_owned(), condition)));

@@ -120,6 +120,10 @@ pub(super) fn with_defaults(system: &System, pool: &Table, can_discover: bool) -
         let mut value = value.clone();
         if let ("check" | "role", Value::Table(table)) = (&**key, &mut value) {
             table.retain(|inner, value| system.pool_default(&[key, inner]) != Some(value));
+            // The system's query also shows the timeline and the lag, and has other column names.
+            if system.name == POSTGRESQL {
+                table.retain(|inner, _| !matches!(inner, "query" | "leader" | "replica"));
+            }
         }
         if value.as_table().is_none_or(|table| !table.is_empty()) {
             keys.insert(key.clone(), value);

@@ -272,3 +272,54 @@ fn a_fallback_with_more_servers_adds_them_as_backups() {
     let (_, by_client) = convert(&text.replace("nbsrv eq 0", "src 10.0.0.7"), false);
     assert!(by_client.running.backends.is_empty());
 }
+
+fn tcp_check(steps: &str) -> String {
+    section(&format!("listen db\n bind :1\n option tcp-check\n{steps}"))
+}
+
+const REDIS_ROLE: &str =
+    " tcp-check send \"info replication\\r\\n\"\n tcp-check expect string role:master\n";
+
+#[test]
+fn a_pool_of_redis_follows_its_sentinels() {
+    // The options decide whether the file is shorter with `system`.
+    for options in ["", " default-server inter 250ms rise 1\n", " retries 0\n"] {
+        for improve in [false, true] {
+            let (config, result) = convert(&tcp_check(&format!("{options}{REDIS_ROLE}")), improve);
+            let role = config.pools["db"].role.as_ref().unwrap();
+            assert!(role.sentinel.is_some(), "{}", result.text);
+            assert!(!result.text.contains("Not protected"), "{}", result.text);
+        }
+    }
+}
+
+#[test]
+fn a_protection_that_the_check_cannot_give_is_named() {
+    // Without an expected answer to AUTH, the check is imported as bytes.
+    let redis = format!(" tcp-check send \"AUTH a\\r\\n\"\n{REDIS_ROLE}");
+    // The user `pg`, `select pg_is_in_recovery();`, and a row with `f`.
+    let postgres = " tcp-check send-binary 0000001100030000757365720070670000
+        tcp-check send-binary 510000002073656c6563742070675f69735f696e5f7265636f7665727928293b00
+        tcp-check expect binary 440000000b00010000000166\n";
+    for (steps, missing) in [
+        (redis.as_str(), "Sentinels are not followed"),
+        (postgres, "timelines are not compared"),
+    ] {
+        let (_, result) = convert(&tcp_check(steps), false);
+        assert!(result.remarks.concat().contains(missing), "{}", result.text);
+        assert!(result.text.contains(missing));
+    }
+    // The timeline is in the system's query.
+    let (_, improved) = convert(&tcp_check(postgres), true);
+    for text in ["Not protected", "query", "pointer"] {
+        assert!(!improved.text.contains(text), "{}", improved.text);
+    }
+}
+
+#[test]
+fn failed_checks_are_spaced_unless_the_system_sets_the_timing() {
+    for improve in [false, true] {
+        let (config, _) = convert(&patroni("primary", 1, ""), improve);
+        assert_eq!(config.pools["primary"].check.space_failures, !improve);
+    }
+}

@@ -116,3 +116,12 @@ fn statistics_stay_protected() {
         assert!(lines(&result.warnings).contains(&9), "{rule}");
     }
 }
+
+#[test]
+fn the_guess_of_a_single_leader_is_reported() {
+    let listen = "listen redis\nbind *:6379\noption tcp-check\n\
+        tcp-check send \"info replication\\r\\n\"\ntcp-check expect string role:master\n\
+        server a 10.0.0.1:6379 check\nserver b 10.0.0.2:6379 check";
+    let remarks = convert(listen).unwrap().remarks;
+    assert!(remarks[0].contains("looks for one leader"), "{remarks:?}");
+}

@@ -1,6 +1,6 @@
 //! Tests that an imported file has the traffic of the original, or says what is different.
 
-use lb_config::{CheckKind, Config, ConnectionAction, LocalClients, Mode, Protocol, Route};
+use lb_config::{Config, ConnectionAction, LocalClients, Mode, Protocol, Route};
 use lb_import::{ImportOptions, InputFile, import};
 
 /// The result of an import without options.
@@ -258,7 +258,7 @@ fn a_system_does_not_add_its_defaults_to_the_traffic() {
             (check.rise, check.fall, check.connect_timeout),
             (2, 3, None)
         );
-        assert!(pool.discover.is_none() && role.sentinel.is_none() && role.max_lag.is_none());
+        assert!(pool.discover.is_none() && role.max_lag.is_none());
         assert_eq!(service.queue_timeout.as_secs(), 3, "{system}");
         assert_eq!(service.idle_timeout.as_secs(), 7 * 24 * 3600);
     }
@@ -277,7 +277,7 @@ fn clients_wait_for_as_long_as_in_haproxy() {
             500,
         ),
         ("retries 0", "", 0, Unavailable, 2000),
-        ("timeout queue 1m", "maxconn 9", 60_000, Unavailable, 500),
+        ("timeout queue 1m", "maxconn 9", 3000, Unavailable, 500),
         ("timeout queue 1s", "maxconn 9", 3000, Unavailable, 500),
         (
             "retries 0\n timeout queue 1m",
@@ -302,6 +302,20 @@ fn clients_wait_for_as_long_as_in_haproxy() {
                 "{lines}"
             );
         }
+    }
+}
+
+#[test]
+fn timeout_queue_only_applies_to_full_servers() {
+    for (lines, options, expected_seconds) in [
+        ("timeout queue 1m", "maxconn 9", Some(60)),
+        ("timeout queue 1s", "maxconn 9", None),
+        ("timeout queue 1m", "", None),
+    ] {
+        let section = patroni("db", 5000, "/primary", [options, ""]);
+        let config = convert(&format!("{section}\n {lines}\n")).config;
+        let timeout = config.services["db"].full_queue_timeout;
+        assert_eq!(timeout.map(|time| time.as_secs()), expected_seconds);
     }
 }
 
@@ -480,8 +494,8 @@ fn checks_log_in_if_the_same_servers_pass() {
     assert_eq!(merged.protocols(), [redis]);
     // Unlike the system's condition, `role:slave` also accepts a replica without a primary.
     merged.expect_text(&["replica = { pointer = \"/role\", equals = \"slave\" }"]);
-    let kind = &merged.config.pools["db"].check.kind;
-    assert!(matches!(kind, CheckKind::Query { expect: None, .. }));
+    // The check itself does not ask for one of the roles.
+    assert!(!merged.text.contains("expect = "), "{}", merged.text);
 }
 
 #[test]

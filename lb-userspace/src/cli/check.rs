@@ -65,6 +65,9 @@ struct CheckResult {
     /// Missing or invalid files that the configuration names. With `--host`, they are errors, and
     /// the warnings are about the firewall and about ports in use. Also missing grants.
     warnings: Vec<Finding>,
+    /// For a file of HAProxy: what is guessed about the pools, and which protections they lack.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<String>,
     /// With `--host`: what works on this host.
     #[serde(skip_serializing_if = "Option::is_none")]
     host: Option<Features>,
@@ -121,10 +124,12 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
     };
     let features = (arguments.host && !arguments.print).then(Features::probe);
     let mut differences = Vec::new();
+    let mut notes = Vec::new();
     let loaded = match &haproxy_files {
         Some(paths) => haproxy_file::read(paths).and_then(|files| {
             let converted = haproxy_file::convert(files, |_| Vec::new())?;
             differences = converted.differences;
+            notes = converted.remarks;
             Ok(converted.config)
         }),
         None => Config::load(file),
@@ -152,6 +157,7 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
         },
     };
     result.host = features;
+    result.notes = notes;
     if arguments.json {
         let differences = differences.iter().map(Finding::without_position);
         result.warnings.extend(differences);
@@ -165,6 +171,9 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
         }
         for Finding { message, .. } in &result.warnings {
             log::print_line(&format!("{}: warning: {message}", file.display()));
+        }
+        for note in &result.notes {
+            log::print_line(&format!("{}: note: {}", file.display(), printable(note)));
         }
         if result.valid {
             writeln!(out, "{}: valid: {}", file.display(), result.counts)?;
@@ -279,6 +288,7 @@ fn check(
         },
         errors,
         warnings,
+        notes: Vec::new(),
         host: None,
     })
 }

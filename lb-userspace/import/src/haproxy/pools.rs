@@ -432,6 +432,8 @@ fn set_check_times(
             .filter(|connect| proxy.check_timeout.is_some() && *connect < timeout),
         rise,
         fall,
+        // HAProxy begins each interval at the end of the last check.
+        space_failures: Some(true),
         agent_interval: agent_interval.filter(|time| *time != interval),
         agent_send: agent.map_or(Vec::new(), |agent| agent.agent_send.clone()),
         ..std::mem::take(&mut pool.check)

@@ -33,7 +33,10 @@ pub(super) fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service) {
         .any(|server| server.max_connections.is_some());
     let if_full = has_limit.then(|| queue_timeout.or(connect_timeout).unwrap_or(longest));
 
-    service.queue_timeout = if_refused.max(if_full).map(|time| time.min(longest));
+    let [if_refused, if_full] = [if_refused, if_full].map(|time| Some(time?.min(longest)));
+    // HAProxy has no queue for a backend without servers, so only the retries apply to an outage.
+    service.queue_timeout = if_refused.or(if_full);
+    service.full_queue_timeout = if_full.filter(|_| if_full > service.queue_timeout);
     service.queue_when = (has_limit && retries == 0).then_some(QueueWhen::Full);
 }
 

@@ -16,6 +16,8 @@ pub struct Converted {
     pub has_web_address: bool,
     /// What clients or servers can notice.
     pub differences: Vec<Warning>,
+    /// What is guessed about the pools, and which protections they lack.
+    pub remarks: Vec<String>,
 }
 
 /// Reads these files, and the files in these directories.
@@ -72,6 +74,7 @@ pub fn convert(
         config,
         has_web_address: imported.web_address.is_some(),
         differences: imported.warnings,
+        remarks: imported.remarks,
     })
 }
 

@@ -4,11 +4,12 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use lb_config::text::printable;
 use lb_config::{Config, LoadError, OnStop};
 use lb_host::network::resolver::SystemResolver;
 use lb_import::InputFile;
 use tokio::sync::watch;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::agent::container::{self, Container};
 use crate::agent::haproxy_file;
@@ -150,6 +151,9 @@ impl RunOptions {
         let converted = haproxy_file::convert(files, inspect)?;
         for difference in &converted.differences {
             warn!("lb differs from HAProxy: {difference}");
+        }
+        for remark in &converted.remarks {
+            info!("{}", printable(remark));
         }
         Ok(self.complete(converted.config, text, converted.has_web_address))
     }
