@@ -25,8 +25,9 @@ use lb_common::policy::connect::{
     connect, needs_header, peer_address, prefers_proxy, refuse, release, synthetic_syn,
 };
 use lb_common::tables::counters::service_verdict_index;
+use lb_common::tables::flow::FlowKey;
 use lb_common::tables::proxy::ProxyRequest;
-use lb_common::tables::service::{Listener, ServiceId};
+use lb_common::tables::service::{Listener, Service, ServiceId};
 use lb_common::tables::socket::SocketCookie;
 use lb_common::tables::verdict::{Reason, Verdict};
 use lb_common::tables::{Selection, Sockets, Tables};
@@ -46,6 +47,7 @@ const REJECT: i32 = 0;
 static HOST_NETWORK_ONLY: u8 = 0;
 
 const TCP: u32 = 6;
+const AF_INET: u32 = 2;
 const AF_INET6: u32 = 10;
 /// -ECONNREFUSED.
 const REFUSED: i32 = -111;
@@ -56,7 +58,7 @@ pub fn connect4(context: &SockAddrContext) -> i32 {
     if address::protocol(context.sock_addr) != TCP {
         return ALLOW;
     }
-    release::<Ipv4, _>(&Maps, cookie(context));
+    release_earlier(cookie(context), AF_INET);
     steer_connect::<Ipv4>(context)
 }
 
@@ -66,15 +68,42 @@ pub fn connect6(context: &SockAddrContext) -> i32 {
     if address::protocol(context.sock_addr) != TCP {
         return ALLOW;
     }
-    release_socket(cookie(context), AF_INET6);
+    release_earlier(cookie(context), AF_INET6);
     match address::is_mapped(context.sock_addr) {
         true => steer_connect::<MappedIpv4>(context),
         false => steer_connect::<Ipv6>(context),
     }
 }
 
+/// Releases an earlier connection of a socket that connects again.
+///
+/// This function and [`prepare`] have their own stack frames. In the caller's frame, Linux 6.18 would verify
+/// the whole policy once for each way through them, and come close to its limit.
+#[inline(never)]
+fn release_earlier(cookie: SocketCookie, family: u32) -> bool {
+    release_socket(cookie, family);
+    true
+}
+
 /// IPv4 addresses that are mapped into IPv6.
 pub struct MappedIpv4;
+
+/// Returns true if the policy must select a server. If the service prefers the proxy, sends the
+/// connection there instead.
+#[inline(never)]
+fn prepare<F: SocketAddress>(
+    context: &SockAddrContext,
+    service: &Service,
+    cookie: SocketCookie,
+    key: &FlowKey<F::Address>,
+) -> bool {
+    if !is_steered_process(context)
+        || proxy::host::<F::Address>().is_some_and(|host| host.is_abandoned(kernel::now()))
+    {
+        return false;
+    }
+    !(prefers_proxy(service) && proxy::divert::<F>(context, cookie, key, false))
+}
 
 /// Steers a TCP connection if it is for a service.
 #[inline(always)]
@@ -87,14 +116,9 @@ fn steer_connect<F: SocketAddress>(context: &SockAddrContext) -> i32 {
     let Some(service) = Selection::<F::Address>::service(&Maps, &Listener::new(vip, port)) else {
         return ALLOW;
     };
-    if !is_steered_process(context)
-        || proxy::host::<F::Address>().is_some_and(|host| host.is_abandoned(kernel::now()))
-    {
-        return ALLOW;
-    }
     let cookie = cookie(context);
     let syn = synthetic_syn(F::bound_address(sock_addr), vip, port, cookie);
-    if prefers_proxy(&service) && proxy::divert::<F>(context, cookie, &syn.key, false) {
+    if !prepare::<F>(context, &service, cookie, &syn.key) {
         return ALLOW;
     }
     let needs_header = needs_header::<F::Address, _>(&Maps, &service);

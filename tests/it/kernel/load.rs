@@ -9,10 +9,10 @@ use lb_tests::privileged;
 use lb_tests::rows::kernel::Kernel;
 
 /// Returns the limit for verified instructions. It is much lower than the verifier's one million,
-/// because verification delays the agent's start. Older kernels verify several times as many
-/// instructions of the same program.
+/// because verification delays the agent's start. Linux 6, including 6.18, verifies several times as
+/// many instructions of the same program as Linux 7.3.
 fn verified_max() -> u32 {
-    match KernelVersion::current().unwrap() >= KernelVersion::new(6, 18, 0) {
+    match KernelVersion::current().unwrap() >= KernelVersion::new(7, 0, 0) {
         true => 100_000,
         false => 200_000,
     }
