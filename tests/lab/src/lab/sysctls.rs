@@ -47,7 +47,7 @@ const IPV6: [(&str, &str); 9] = [
     ("use_tempaddr", "0"),
 ];
 
-const OTHERS: [(&str, &str); 8] = [
+const OTHERS: [(&str, &str); 9] = [
     // The kernel uses the larger value of `all` and of the interface.
     ("ipv4/conf/all/rp_filter", "0"),
     ("ipv4/conf/default/rp_filter", "2"),
@@ -59,6 +59,8 @@ const OTHERS: [(&str, &str); 8] = [
     ("ipv4/tcp_wmem", "4096\t16384\t4194304"),
     // Distributions have cubic, but a namespace can only select reno on every machine.
     ("ipv4/tcp_congestion_control", "reno"),
+    // Some kernels start each namespace without it.
+    ("mptcp/enabled", "1"),
 ];
 
 /// How a host checks the source address of a received IPv4 packet.
