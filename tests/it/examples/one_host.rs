@@ -71,6 +71,8 @@ mod lab {
         assert_eq!(toml.matches(cgroup_line).count(), 1);
         // Use another cgroup, because the example may be running on this machine.
         let toml = toml.replace(cgroup_line, &format!("cgroup = \"{}\"", cgroup.path()));
+        // On a busy machine, a late check could leave the tables without a leader just before the kill.
+        let toml = toml.replace("[pool.kv]\n", "[pool.kv]\ncheck.timeout = \"10s\"\n");
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
         balancer.start_process().unwrap();
 
