@@ -146,6 +146,7 @@ impl Status {
         }
         concerns.extend(self.overrides_in_force());
         concerns.extend(pools().flat_map(harmless_down_servers));
+        concerns.extend(pools().filter_map(|pool| pool.read_note.clone()));
         concerns.extend(self.merged_moves().iter().map(remaining_sessions));
         concerns.extend(self.services.iter().filter_map(uneven_load));
         concerns.sort_by_key(|concern| concern.urgency);

@@ -370,6 +370,9 @@ pub struct PoolStatus {
     /// What the servers could add to their answers for a safer leader decision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
+    /// Why healthy followers get no reads, or why their reads may be very old.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_note: Option<Concern>,
     /// Source and age of the cluster's member list, or why there is none. `None`: the servers are
     /// from the configuration file.
     #[serde(default)]

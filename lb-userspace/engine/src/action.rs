@@ -151,6 +151,13 @@ pub enum Notice {
         /// The new identity.
         to: String,
     },
+    /// Healthy followers get no reads, because nothing says that they may. Reported once.
+    UnusedFollowers {
+        /// The pool.
+        pool: PoolName,
+        /// What to add to the configuration.
+        note: lb_api::Concern,
+    },
     /// The members of a cluster have changed.
     Members {
         /// The pool.
@@ -230,7 +237,10 @@ impl Notice {
             Self::Service { state, .. } => matches!(state, ServiceState::NoTarget),
             Self::TablesFull { .. } | Self::Cluster { .. } => true,
             Self::WaitEnded { wait, .. } => wait.rejected > 0 || wait.unanswered > 0,
-            Self::Members { .. } | Self::HostAddresses { .. } | Self::Move { .. } => false,
+            Self::Members { .. }
+            | Self::UnusedFollowers { .. }
+            | Self::HostAddresses { .. }
+            | Self::Move { .. } => false,
         }
     }
 }
@@ -321,6 +331,7 @@ impl fmt::Display for Notice {
                 out,
                 "pool {pool}: its cluster is now {to} instead of {from}"
             ),
+            Self::UnusedFollowers { note, .. } => write!(out, "{} {}", note.what, note.mend),
             Self::Members { pool, members } if members.is_empty() => {
                 write!(out, "pool {pool}: it has no members now")
             }

@@ -347,7 +347,8 @@ impl Agent {
             )
         };
         let previous_inputs = table_inputs(pool);
-        let actions = change(pool);
+        let mut actions = change(pool);
+        actions.extend(pool.report_unused_followers(&self.config));
         if pool.is_cluster() {
             self.touched_records.insert(name.clone());
         }

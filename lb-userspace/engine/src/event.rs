@@ -336,6 +336,12 @@ impl CheckReport {
                 .is_some_and(|report| report.may_follow && !report.fails_check_path)
     }
 
+    /// Returns true if the server only counts as a replica because of `role.follower_status`.
+    pub(crate) fn presumes_replica(&self) -> bool {
+        let role = self.role.as_ref();
+        self.outcome == Outcome::Answered && role.is_some_and(|report| report.may_follow)
+    }
+
     /// Returns true if the port for clients has refused the connection.
     #[must_use]
     pub fn service_port_refuses(&self) -> bool {

@@ -11,6 +11,7 @@ mod logins;
 pub(crate) mod member;
 mod membership;
 mod observed;
+pub(crate) mod read_note;
 mod rejections;
 mod replication;
 pub(crate) mod route;
@@ -65,6 +66,8 @@ pub struct Pool {
     pub checks: CheckStats,
     /// True if it was reported that this host cannot check a server.
     has_missing_checks: bool,
+    /// True if the log has said that followers get no reads.
+    has_reported_followers: bool,
     /// True while connections wait for a server of this pool.
     pub(crate) has_waiting_clients: bool,
     /// The position in the replication log that a leader has reported last.
@@ -130,6 +133,7 @@ impl Pool {
             discovery: Discovery::default(),
             checks: CheckStats::default(),
             has_missing_checks: false,
+            has_reported_followers: false,
             has_waiting_clients: false,
             leader_position: None,
         }

@@ -299,6 +299,9 @@ fn print_pool(pool: &PoolStatus, concerns: &[Concern], out: &mut dyn Write) -> i
             wrap_for_terminal(&format!("note: {}", printable(note)))
         )?;
     }
+    if let Some(note) = &pool.read_note {
+        print_concern(note, out)?;
+    }
     // Hide columns that would be empty.
     let any_server = |condition: fn(&ServerStatus) -> bool| pool.servers.iter().any(condition);
     let mut table = Table::new(&pool.servers)

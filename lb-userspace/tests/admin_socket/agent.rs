@@ -239,6 +239,7 @@ pub fn status() -> Status {
             pods_problem: None,
             knowledge: None,
             has_outdated_file: false,
+            read_note: None,
             last_leader: None,
             is_blind: false,
             advice: Default::default(),

@@ -20,7 +20,11 @@ const PAGE: &str = "docs/reference/configuration.md";
 const UNLISTED: [&str; 2] = ["bytes", "pattern"];
 
 /// The sections that continue the table of another section in the manual.
-const CONTINUATIONS: [(&str, &str); 2] = [("comparison", "json"), ("test", "condition")];
+const CONTINUATIONS: [(&str, &str); 3] = [
+    ("condition-address", "condition"),
+    ("comparison", "json"),
+    ("test", "condition"),
+];
 
 /// A section of `keys.toml`, which explains the fields.
 #[derive(Deserialize)]

@@ -171,6 +171,12 @@ impl Findings {
             .then(|| lb_config::RolePage::new(path))
     }
 
+    /// Returns true if the pool says itself which servers are the last resort.
+    pub fn has_last_resort_condition(&self) -> bool {
+        let settings = self.settings.as_ref();
+        settings.is_some_and(|settings| settings.check.last_resort.is_some())
+    }
+
     pub fn needs_identity(&self) -> bool {
         self.settings
             .as_ref()
@@ -573,7 +579,7 @@ impl Check {
         let mut failed = |why: &str| {
             // If only the leader passes the check, each other answer means "I do not lead".
             let mut denial = Findings::default();
-            self.find_role(&ParsedResponse::parse(answer_start), &mut denial);
+            self.find_role(&self.server.parse(answer_start), &mut denial);
             found.role = denial.role.filter(|it| it.may_follow);
             let detail = format!("answered {}, {why}", self.server.quote(answer_start));
             Ok((Outcome::UnexpectedContent, detail))
@@ -601,7 +607,7 @@ impl Check {
                 return failed(&why);
             }
         }
-        let result = self.find_role(&ParsedResponse::parse(answer_start), found);
+        let result = self.find_role(&self.server.parse(answer_start), found);
         Ok(found.conclude(result))
     }
 
@@ -634,7 +640,7 @@ impl Check {
         found: &mut Findings,
     ) -> CheckResult {
         let text = json.to_string();
-        let answer = ParsedResponse::with_json(text.as_bytes(), json);
+        let answer = self.server.with_json(text.as_bytes(), json);
         let mut result = self.find_role(&answer, found);
         if let Some(expect) = expect.filter(|expect| !expect.matches(&answer)) {
             let found = role_report::describe_missing_role(&self.server, (expect, None), &answer);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use lb_config::{
-    CheckKind, Condition, Evidence, JsonTest, Method, ParsedResponse, Pattern, ReplicaTest,
-    RoleCheck, RolePage, RoleRequest, RoleSource, StatusRange,
+    CheckKind, Condition, JsonTest, Method, Pattern, ReplicaTest, RoleCheck, RolePage, RoleRequest,
+    RoleSource, StatusRange,
 };
 use lb_engine::{Outcome, Role, RoleReport};
 use serde_json::Value as Json;
@@ -13,7 +13,7 @@ use serde_json::Value as Json;
 use super::check::{CheckResult, Findings};
 use super::http::{BODY_MAX, Request, RequestError, Response, Session};
 use super::peer::Peer;
-use super::role_report;
+use super::{followers, role_report};
 
 /// Gets the responses of one server.
 pub trait Client {
@@ -37,7 +37,7 @@ pub async fn run(
     let result = check_path_and_role(peer, settings, session, found).await?;
     match found.last_resort_page().filter(|_| !result.0.passed()) {
         Some(page) => {
-            found.is_last_resort = passes(session, &page).await?;
+            found.is_last_resort = passes(peer, session, &page).await?;
             Ok(found.conclude(result))
         }
         None => Ok(result),
@@ -73,7 +73,7 @@ async fn check_path_and_role(
         let answer = session.send(request).await?;
         result = check_page(peer, path, &answer, expect_status, expected);
         if found.needs_identity() {
-            found.read(peer, &ParsedResponse::parse(&answer.body));
+            found.read(peer, &peer.parse(&answer.body));
         }
         found.http_status = (!result.0.passed()).then_some(answer.status.as_u16());
     }
@@ -104,17 +104,13 @@ async fn check_path_and_role(
         }
         RoleSource::Answer { page: None, .. } => return Ok(result),
     };
-    // A Raft node that does not lead is healthy, but nothing shows that its data is fit for reads.
-    found.is_last_resort |= check.evidence == Evidence::Raft
-        && matches!(found.http_status, Some(200 | 503))
-        && found.role.as_ref().is_some_and(|report| report.may_follow);
-    let (outcome, detail) = found.conclude((outcome, detail));
+    let (outcome, detail) = followers::classify(check, (outcome, detail), found);
     if let Some(report) = found
         .role
         .as_mut()
         .filter(|report| report.role == Role::Replica)
     {
-        add_passed_pages(session, check, report).await?;
+        add_passed_pages(peer, session, check, report).await?;
     }
     if let Some(report) = &mut found.role {
         report.fails_check_path = !result.0.passed();
@@ -193,7 +189,7 @@ async fn find_first_role(
             ..Request::get(path)
         };
         let answer = session.send(request).await?;
-        let answer_content = ParsedResponse::parse(&answer.body);
+        let answer_content = peer.parse(&answer.body);
         let required_condition = required_condition
             .as_ref()
             .filter(|_| answer.status == StatusCode::OK);
@@ -244,9 +240,9 @@ async fn find_role_by_answer(
     let answer = session.send(Request::configured(page)).await?;
     let (name, answer_content) = (
         describe_status(peer, &page.path, &answer),
-        ParsedResponse::parse(&answer.body),
+        peer.parse(&answer.body),
     );
-    let (report, result) = role_report::evaluate(
+    let (mut report, mut result) = role_report::evaluate(
         peer,
         check,
         conditions,
@@ -254,15 +250,25 @@ async fn find_role_by_answer(
         &answer.headers,
         &answer_content,
     );
+    let is_unfit = report.role == Role::Replica
+        && !check.follower_status.is_empty()
+        && !check.is_follower_status(answer.status.as_u16());
+    if is_unfit {
+        // It follows, but may still load its data.
+        report = RoleReport {
+            may_follow: true,
+            ..role_report::parse(peer, check, Role::Unknown, &answer.headers, &answer_content)
+        };
+        let detail = format!("{name}, which is not in role.follower_status");
+        result = (Outcome::UnexpectedStatus, detail);
+        found.denial = Some(name);
+    }
     found.read(peer, &answer_content);
     found.role = Some(report);
     if !result.0.passed() {
         found.http_status.get_or_insert(answer.status.as_u16());
-        found.denial = Some(role_report::describe_mismatch(
-            peer,
-            conditions.0,
-            &answer_content,
-        ));
+        let describe = || role_report::describe_mismatch(peer, conditions.0, &answer_content);
+        found.denial.get_or_insert_with(describe);
     }
     Ok(result)
 }
@@ -282,13 +288,14 @@ fn describe_status(peer: &Peer, path: &str, answer: &Response) -> String {
 
 /// Requests the paths that services have in `replica`, and adds the passed tests to `report`.
 async fn add_passed_pages(
+    peer: &Peer,
     session: &mut impl Client,
     check: &RoleCheck,
     report: &mut RoleReport,
 ) -> Result<(), RequestError> {
     for test in &check.replica_tests {
         if let ReplicaTest::Page(page) = &**test
-            && passes(session, page).await?
+            && passes(peer, session, page).await?
         {
             report.passed_tests.push(Arc::clone(test));
         }
@@ -296,12 +303,16 @@ async fn add_passed_pages(
     Ok(())
 }
 
-async fn passes(session: &mut impl Client, page: &RolePage) -> Result<bool, RequestError> {
+async fn passes(
+    peer: &Peer,
+    session: &mut impl Client,
+    page: &RolePage,
+) -> Result<bool, RequestError> {
     let request = Request {
         is_last: false,
         ..Request::get(&page.path)
     };
     let answer = session.send(request).await?;
-    let matches = |condition: &Condition| condition.matches(&ParsedResponse::parse(&answer.body));
+    let matches = |condition: &Condition| condition.matches(&peer.parse(&answer.body));
     Ok(answer.status == StatusCode::OK && page.condition.as_ref().is_none_or(matches))
 }

@@ -30,6 +30,7 @@ mod close;
 mod connect;
 mod database;
 mod discover;
+mod followers;
 mod http;
 mod http_check;
 mod identity;

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use lb_config::{Pool, ProxyVersion, Secrets, Server};
+use lb_config::{ParsedResponse, Pool, ProxyVersion, Secrets, Sender, Server};
 use lb_engine::CheckReport;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
@@ -101,6 +101,7 @@ pub struct Peer {
     /// `None` if no TLS, no headers and no login are configured.
     security: Option<Arc<PeerSecurity>>,
     secrets: Arc<Secrets>,
+    sender: Arc<Sender>,
 }
 
 /// Credentials for one server, and what its certificate has to match.
@@ -182,6 +183,7 @@ impl Peer {
             token: None,
             security,
             secrets: Arc::clone(secrets),
+            sender: Arc::new(Sender::of(server)),
         }
     }
 
@@ -196,7 +198,22 @@ impl Peer {
             token: None,
             security: None,
             secrets: Arc::default(),
+            sender: Arc::new(Sender {
+                ip: address.ip(),
+                host_name: None,
+                ports: [address.port(); 2],
+            }),
         }
+    }
+
+    /// Returns a response of this server, for conditions.
+    pub fn parse<'a>(&'a self, bytes: &'a [u8]) -> ParsedResponse<'a> {
+        ParsedResponse::parse(bytes).sent_by(&self.sender)
+    }
+
+    /// Like [`Self::parse`], if `bytes` are the text of `json`.
+    pub fn with_json<'a>(&'a self, bytes: &'a [u8], json: serde_json::Value) -> ParsedResponse<'a> {
+        ParsedResponse::with_json(bytes, json).sent_by(&self.sender)
     }
 
     /// Recognizes the server, if that is still needed. Call this before a request with secrets.

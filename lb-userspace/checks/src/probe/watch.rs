@@ -16,7 +16,7 @@ use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, HOST, USER_AGENT};
 use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use lb_config::{ParsedResponse, Pool, RoleCheck, RoleSource};
+use lb_config::{Pool, RoleCheck, RoleSource};
 use lb_engine::{Event, Role, RoleReport, WatchReport};
 use lb_host::process::panics::catch_panic;
 use tokio::sync::mpsc;
@@ -153,7 +153,7 @@ impl Watch {
     /// Parses a line. Returns `None` if it contains no role.
     pub fn parse_line(&self, line: &[u8]) -> Option<RoleReport> {
         let json = serde_json::from_slice(line).ok()?;
-        let answer = ParsedResponse::with_json(line, json);
+        let answer = self.peer.with_json(line, json);
         let role = match &self.check.source {
             RoleSource::Paths { .. } => match answer.field("role")?.as_str()? {
                 "leader" => Role::Leader,

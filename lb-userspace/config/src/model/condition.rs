@@ -10,7 +10,7 @@ use regex::bytes;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::print;
+use super::{AddressTest, Sender, print};
 
 /// A regular expression that matches bytes. Two of them are equal if their texts are.
 #[derive(Clone, Debug, Serialize)]
@@ -90,6 +90,9 @@ pub enum Expected {
     /// One of these texts.
     #[serde(rename = "equals")]
     OneOf(Vec<String>),
+    /// Any value except these texts. For example, a leader's ID that is not 0.
+    #[serde(rename = "not_equals")]
+    NoneOf(Vec<String>),
     /// The value at this pointer. For example, a node that names itself as the leader.
     SameAs(String),
     /// Any value except the one at this pointer, which must exist. For example, a node that names
@@ -106,6 +109,7 @@ impl JsonTest {
         };
         match &self.expected {
             Expected::OneOf(texts) => texts.contains(&found),
+            Expected::NoneOf(texts) => !texts.contains(&found),
             Expected::SameAs(pointer) => text_at(answer, pointer) == Some(found),
             Expected::DiffersFrom(pointer) => {
                 text_at(answer, pointer).is_some_and(|other| other != found)
@@ -122,6 +126,8 @@ pub enum Condition {
     Contains(#[serde(serialize_with = "print::pattern_condition")] Pattern),
     /// It is JSON and has the expected value.
     Json(JsonTest),
+    /// It has the address of the server that has sent it, or of another one.
+    Address(AddressTest),
     /// It meets the first condition and not the second.
     Unless {
         /// The first condition.
@@ -153,6 +159,8 @@ pub enum Extractor {
 pub struct ParsedResponse<'a> {
     /// The received bytes.
     pub bytes: &'a [u8],
+    /// Without it, no condition on an address is met.
+    pub(super) sender: Option<&'a Sender>,
     json: OnceLock<Json>,
 }
 
@@ -161,14 +169,29 @@ impl<'a> ParsedResponse<'a> {
     #[must_use]
     pub fn parse(bytes: &'a [u8]) -> Self {
         let json = OnceLock::new();
-        Self { bytes, json }
+        Self {
+            bytes,
+            sender: None,
+            json,
+        }
     }
 
     /// Returns a response whose `bytes` are the text of `json`.
     #[must_use]
     pub fn with_json(bytes: &'a [u8], json: Json) -> Self {
         let json = json.into();
-        Self { bytes, json }
+        Self {
+            bytes,
+            sender: None,
+            json,
+        }
+    }
+
+    /// Returns this response with the server that has sent it.
+    #[must_use]
+    pub fn sent_by(self, sender: &'a Sender) -> Self {
+        let sender = Some(sender);
+        Self { sender, ..self }
     }
 
     /// Returns the response as JSON, or `Null` if it is not JSON.
@@ -199,6 +222,7 @@ impl Condition {
         match self {
             Self::Contains(pattern) => pattern.matches(answer.bytes),
             Self::Json(test) => test.matches(answer.json()),
+            Self::Address(test) => test.matches(answer),
             Self::Unless { condition, unless } => {
                 condition.matches(answer) && !unless.matches(answer)
             }
@@ -233,6 +257,10 @@ impl Condition {
         match self {
             Self::Contains(_) => None,
             Self::Json(test) => Some(&test.pointer),
+            Self::Address(test) => match &test.place {
+                Extractor::Pointer(pointer) => Some(pointer),
+                Extractor::Regex(_) | Extractor::NumberAfter { .. } => None,
+            },
             Self::Unless { condition, unless } => match condition.matches(answer) {
                 true => unless.deciding_pointer(answer),
                 false => condition.deciding_pointer(answer),
@@ -377,6 +405,21 @@ mod tests {
             (
                 &consul,
                 test("/Stats/raft/state", one_of(&["Follower"])),
+                false,
+            ),
+            (
+                &patroni,
+                test("/timeline", Expected::NoneOf(vec!["0".into()])),
+                true,
+            ),
+            (
+                &patroni,
+                test("/timeline", Expected::NoneOf(vec!["3".into()])),
+                false,
+            ),
+            (
+                &patroni,
+                test("/nowhere", Expected::NoneOf(vec!["0".into()])),
                 false,
             ),
             (&vault, test("/is_self", one_of(&["true"])), true),

@@ -11,6 +11,7 @@ pub(crate) mod host;
 mod identity;
 mod kubernetes;
 pub(crate) mod log;
+mod named_address;
 pub(crate) mod peers;
 pub(crate) mod policy;
 pub(crate) mod pool;
@@ -41,6 +42,7 @@ pub use host::{Host, HostServers, ResolvedAddresses, ResolvedHosts};
 pub use identity::IdentityCheck;
 pub use kubernetes::{KnownPods, Kubernetes, KubernetesService, Pod, PodPort};
 pub use log::{Facility, LineFormat, LineHeader, Log, LogOutput, LoggedConnections};
+pub use named_address::{AddressTest, NamedAddress, Sender, Whose};
 pub use peers::{ActiveBalancers, Delivery, Peers};
 pub use policy::{
     Access, AdminState, Algorithm, ConnectionAction, LocalPath, Mode, OnIdle, QueueWhen, Rate,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Serialize, Serializer};
 
 use super::condition::{Condition, Extractor};
-use super::print;
+use super::{StatusRange, print};
 use crate::words;
 
 words! {
@@ -31,6 +31,9 @@ pub struct RoleCheck {
     /// How to get the role.
     #[serde(flatten)]
     pub source: RoleSource,
+    /// The statuses with which a healthy follower answers the request for its role. If there are any, a
+    /// replica that meets a condition needs one of them. Without a test for replicas, one is enough.
+    pub follower_status: Vec<StatusRange>,
     /// What stands behind a claim to lead.
     pub evidence: Evidence,
     /// Matches if a replica has no connection to its source.
@@ -66,6 +69,12 @@ impl RoleCheck {
         }
     }
 
+    /// Returns true if `follower_status` has this status.
+    pub fn is_follower_status(&self, status: u16) -> bool {
+        let mut ranges = self.follower_status.iter();
+        ranges.any(|range| range.contains(status))
+    }
+
     /// Returns a role check with a path for each role. The leader's path is tried first.
     pub fn from_paths(leader: &str, replica: &str) -> Self {
         Self {
@@ -73,6 +82,7 @@ impl RoleCheck {
                 leader: RolePage::new(leader),
                 replica: Some(RolePage::new(replica)),
             },
+            follower_status: Vec::new(),
             evidence: Evidence::default(),
             disconnected: None,
             term: None,

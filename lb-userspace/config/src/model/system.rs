@@ -186,6 +186,16 @@ impl System {
         rest.try_fold(self.pool.get(*first)?, |table, key| table.get(key))
     }
 
+    /// Returns true for a system that is only known by its paths, such as a Raft service of one's own.
+    pub const fn is_generic(&self) -> bool {
+        self.init.generalizes.is_some()
+    }
+
+    /// Returns the default of `role.leader`, if that is a path.
+    pub fn leader_path(&self) -> Option<&str> {
+        self.pool_default(&["role", "leader"])?.as_str()
+    }
+
     /// Returns the default of `check.type`.
     pub fn check_type(&self) -> CheckType {
         let word = self.pool_default(&["check", "type"]).cloned();

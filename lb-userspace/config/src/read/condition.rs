@@ -3,9 +3,12 @@
 use toml::de::DeValue;
 
 use crate::model::condition::check_json_pointer;
-use crate::model::{Condition, Expected, Extractor, JsonTest, Pattern, Regex};
+use crate::model::{AddressTest, Condition, Expected, Extractor, JsonTest, Pattern, Regex};
 use crate::parser::fields::{Fields, type_name};
 use crate::parser::value;
+
+/// The keys that compare the value at a pointer.
+const COMPARISONS: [&str; 4] = ["equals", "not_equals", "same_as", "differs_from"];
 
 /// Reads `key = "text"`, `key = { hex = "…" }` or `key = { regex = "…" }`.
 pub(super) fn read_pattern(fields: &mut Fields<'_>, key: &'static str) -> Option<Pattern> {
@@ -37,20 +40,24 @@ pub(super) fn read_json_test(fields: &mut Fields<'_>, key: &'static str) -> Opti
 }
 
 /// Reads a condition: a table with `body`, `hex`, `regex`, or `pointer`. A `pointer` also needs
-/// `equals`, `same_as` or `differs_from`. The optional table `unless` has a second condition that
-/// must not match.
+/// a comparison, such as `equals`. With `is`, the pointer or the group of `regex` is an address. The
+/// optional table `unless` has a second condition that must not match.
 pub(super) fn read_condition(mut table: Fields<'_>) -> Option<Condition> {
     let body = table.read("body", parse_nonempty_text);
     let hex = table.read("hex", value::hex);
     let regex = table.read("regex", parse_regex);
     let is_json = table.value("pointer").is_some();
     let given = ["body", "hex", "regex", "pointer"].map(|key| table.value(key).is_some());
-    let test = if is_json {
+    let is_address = table.value("is").is_some();
+    let address = is_address
+        .then(|| address_test(&mut table, regex.as_ref()))
+        .flatten();
+    let test = if is_json && !is_address {
         json_test(&mut table)
     } else {
         // Mark these keys as known, so that they are not reported as unknown. They only have an
         // effect with `pointer`.
-        for key in ["equals", "same_as", "differs_from"] {
+        for key in COMPARISONS {
             table.value(key);
         }
         None
@@ -68,7 +75,8 @@ pub(super) fn read_condition(mut table: Fields<'_>) -> Option<Condition> {
     let bytes = body.map(String::into_bytes).or(hex);
     let text = bytes.map(|bytes| Condition::Contains(Pattern::Bytes(bytes)));
     let regex = regex.map(|regex| Condition::Contains(Pattern::Regex(regex)));
-    let condition = text.or(regex).or_else(|| test.map(Condition::Json));
+    let address = address.map(Condition::Address);
+    let condition = address.or(text).or(regex).or(test.map(Condition::Json));
     let Some(unless) = unless else {
         return condition;
     };
@@ -77,13 +85,30 @@ pub(super) fn read_condition(mut table: Fields<'_>) -> Option<Condition> {
     Some(Condition::Unless { condition, unless })
 }
 
+/// Reads `is`, with `pointer` or with the `regex` that has already been read.
+fn address_test(table: &mut Fields<'_>, regex: Option<&Regex>) -> Option<AddressTest> {
+    table.report_unsupported_keys(&COMPARISONS, "not allowed together with is; remove one");
+    let pointer = table.read("pointer", parse_pointer);
+    let has_pointer = table.value("pointer").is_some();
+    let regex = regex.filter(|regex| regex.captures_len() == 2);
+    if !has_pointer && regex.is_none() {
+        let reason = "nothing selects the address; add pointer = \"/…\", or a regex with one group";
+        table.report_unsupported_keys(&["is"], reason);
+        return None;
+    }
+    let is = table.read("is", value::word)?;
+    let place = pointer.map(Extractor::Pointer);
+    let place = place.or(regex.cloned().map(Extractor::Regex))?;
+    Some(AddressTest { place, is })
+}
+
 fn json_test(table: &mut Fields<'_>) -> Option<JsonTest> {
     let pointer = table.read("pointer", parse_pointer);
     let equals = table.read("equals", parse_expected_values);
+    let not_equals = table.read("not_equals", parse_expected_values);
     let same_as = table.read("same_as", parse_pointer);
     let differs_from = table.read("differs_from", parse_pointer);
-    let given = ["equals", "same_as", "differs_from"];
-    let given = given.map(|key| table.value(key).is_some());
+    let given = COMPARISONS.map(|key| table.value(key).is_some());
     let given = given.iter().filter(|&&given| given).count();
     if table.value("pointer").is_some() && given != 1 {
         let reason = format!(
@@ -94,11 +119,12 @@ fn json_test(table: &mut Fields<'_>) -> Option<JsonTest> {
         table.report(table.span(), reason);
     }
     let equals = equals.map(Expected::OneOf);
+    let not_equals = not_equals.map(Expected::NoneOf);
     let same_as = same_as.map(Expected::SameAs);
     let differs_from = differs_from.map(Expected::DiffersFrom);
     Some(JsonTest {
         pointer: pointer?,
-        expected: equals.or(same_as).or(differs_from)?,
+        expected: equals.or(not_equals).or(same_as).or(differs_from)?,
     })
 }
 

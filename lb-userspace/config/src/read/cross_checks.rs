@@ -376,7 +376,7 @@ fn check_route(route: Option<&Spanned<Route>>, pool: &ParsedPool, problems: &Pro
                 .pool
                 .role
                 .as_ref()
-                .is_some_and(|role| !role.finds_replicas()) =>
+                .is_some_and(|role| !role.finds_replicas() && role.follower_status.is_empty()) =>
         {
             let reason = "route: \"replicas\" would never have a server; add replica to the pool's \
                           role, or write route = \"replicas-first\"";

@@ -8,7 +8,8 @@ use toml::de::DeValue;
 use super::condition::{read_condition, read_extractor};
 use crate::base::name::check_name;
 use crate::model::{
-    Check, CheckKind, Protocol, ReplicaTest, RoleCheck, RolePage, RoleRequest, RoleSource, Sentinel,
+    Check, CheckKind, Evidence, Protocol, ReplicaTest, RoleCheck, RolePage, RoleRequest,
+    RoleSource, Sentinel,
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
@@ -27,7 +28,8 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
     };
     let path = fields.read("path", value::path);
     let post = fields.read("post", value::json_text);
-    let evidence = fields.read("evidence", value::word);
+    let follower_status = fields.read("follower_status", value::status_ranges);
+    let evidence = fields.read("evidence", value::word).unwrap_or_default();
     let disconnected = fields
         .table("disconnected", "disconnected")
         .and_then(read_condition);
@@ -43,10 +45,14 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
         CheckKind::Tcp { .. } | CheckKind::Query { .. } => answer_source(&mut fields, check, tests),
         CheckKind::Http { .. } => http_source(&mut fields, tests, path, post),
     });
+    if let Some(source) = &source {
+        check_follower_status(&mut fields, source, evidence);
+    }
     fields.report_unknown_keys();
     Some(RoleCheck {
         source: source?,
-        evidence: evidence.unwrap_or_default(),
+        follower_status: follower_status.unwrap_or_default(),
+        evidence,
         disconnected,
         term,
         leader_node,
@@ -58,6 +64,21 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
         sentinel,
         replica_tests: Vec::new(),
     })
+}
+
+/// Reports `follower_status` if it alone would make a replica of a server that can start as a stale
+/// primary. Its next claim would look like an election.
+fn check_follower_status(fields: &mut Fields<'_>, source: &RoleSource, evidence: Evidence) {
+    let only_filters = match source {
+        RoleSource::Paths { .. } => false,
+        // Without a page, the check sends no HTTP, which has been reported.
+        RoleSource::Answer { page, replica, .. } => replica.is_some() || page.is_none(),
+    };
+    if !only_filters && evidence != Evidence::Raft {
+        let reason = "needs evidence = \"raft\", because a stale primary can give the same status \
+                      while it starts; remove it, and set replica";
+        fields.report_unsupported_keys(&["follower_status"], reason);
+    }
 }
 
 /// Reads a path, a condition, or a path with a condition.
@@ -93,7 +114,7 @@ fn answer_source(
     (leader, replica): (Spanned<ReplicaTest>, Option<Spanned<ReplicaTest>>),
 ) -> Option<RoleSource> {
     let reason = "only allowed with an http check; set type = \"http\" in check";
-    fields.report_unsupported_keys(&["path", "post", "watch"], reason);
+    fields.report_unsupported_keys(&["path", "post", "watch", "follower_status"], reason);
     let condition = |key, test: Spanned<ReplicaTest>| {
         let span = test.span();
         match test.into_inner() {

@@ -57,10 +57,11 @@ impl Agent {
     pub(super) fn decide_after_first_checks(&mut self, now: Instant) -> Vec<Action> {
         let mut actions = Vec::new();
         for name in std::mem::take(&mut self.undecided) {
-            self.update_pool(&name, |pool| {
-                pool.update_leader(now, None, &mut actions);
-                Vec::new()
-            });
+            actions.extend(self.update_pool(&name, |pool| {
+                let mut decided = Vec::new();
+                pool.update_leader(now, None, &mut decided);
+                decided
+            }));
             self.planner.review([&name]);
         }
         actions

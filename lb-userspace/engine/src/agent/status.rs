@@ -15,6 +15,7 @@ use crate::agent::explain::Explainer;
 use crate::event::{CheckReport, Outcome};
 use crate::pool::Pool;
 use crate::pool::member::Member;
+use crate::pool::read_note::prefers_replicas;
 use crate::pool::route::Usability;
 use crate::server::health::Phase;
 use crate::server::slow_start::SlowStart;
@@ -308,6 +309,9 @@ impl Agent {
             status
         });
         let servers = members.chain(self.unresolved_servers(pool, now));
+        let has_read_service = services
+            .iter()
+            .any(|service| prefers_replicas(service.route));
         PoolStatus {
             name: pool.name.clone(),
             leader: leader.map(|(member, _)| member.server.name.clone()),
@@ -322,6 +326,7 @@ impl Agent {
             checks: pool.checks.clone(),
             problem: pool.problem(),
             note: pool.note(),
+            read_note: pool.read_note().filter(|_| has_read_service),
             members: self.member_list_status(pool, now),
             pods_problem: None,
             knowledge: pool.knowledge(self.unix_ms(now)),

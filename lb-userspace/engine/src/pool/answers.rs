@@ -44,6 +44,13 @@ impl Pool {
             members
                 .any(|(other, member)| other != index && member.last_denial == report.http_status)
         };
+        // An overloaded leader can give the followers' status once. If that counted as following, its
+        // next claim would look like a new election.
+        let only_denies = answer.role == Role::Replica && answer.may_follow;
+        if only_denies && self.members[index].may_be_passing_error(report) {
+            (answer.role, answer.is_error) = (Role::Unknown, true);
+            return Some(answer);
+        }
         answer.is_error =
             answer.role == Role::Unknown && self.members[index].is_error(report, is_shared);
         Some(answer)

@@ -254,6 +254,12 @@ impl Member {
         }
     }
 
+    /// Returns true if a new check has a status that is also an error, and has not had it for long.
+    pub(crate) fn may_be_passing_error(&self, report: &CheckReport) -> bool {
+        let is_usual = matches!(report.http_status, None | Some(200 | 503));
+        !is_usual && self.count_status(report) < LASTING_CHECKS
+    }
+
     /// Returns true until the first check has ended.
     pub(crate) const fn is_unchecked(&self) -> bool {
         self.last_check.is_none()

@@ -148,12 +148,13 @@ fn is_same_server(a: &Server, b: &Server) -> bool {
 }
 
 /// Returns true if the servers' answers have another meaning with the new role check. `max_lag`,
-/// `watch` and the tests of services do not matter for this.
+/// `watch`, `follower_status` and the tests of services do not matter for this.
 fn is_role_check_changed(old: Option<&RoleCheck>, new: Option<&RoleCheck>) -> bool {
     let without_limits = |role: Option<&RoleCheck>| {
         role.cloned().map(|role| RoleCheck {
             max_lag: None,
             watch: None,
+            follower_status: Vec::new(),
             replica_tests: Vec::new(),
             ..role
         })

@@ -281,6 +281,7 @@ fn notice_event(notice: &Notice) -> AgentEvent {
         Notice::Members { pool, .. } | Notice::Cluster { pool, .. } => {
             (EventKind::Members, Some(pool), None, None)
         }
+        Notice::UnusedFollowers { pool, .. } => (EventKind::Service, Some(pool), None, None),
         Notice::HostAddresses { .. } => (EventKind::Members, None, None, None),
         Notice::Service { service, .. } | Notice::WaitEnded { service, .. } => {
             (EventKind::Service, None, None, Some(service))

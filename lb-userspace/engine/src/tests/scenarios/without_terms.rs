@@ -185,6 +185,27 @@ fn only_503_or_a_lasting_status_shows_that_a_raft_leader_has_stepped_down() {
 }
 
 #[test]
+fn follower_status_does_not_make_a_short_error_look_like_a_new_election() {
+    for (status, checks, writer) in [(503, 1, 1), (429, 2, 2), (429, 3, 1)] {
+        let mut test = start(|role| role.evidence = Evidence::Raft);
+        expect(
+            &mut test,
+            &[
+                ([LEADS, NotLeader, NotLeader], 2, Some(1)),
+                ([LEADS, LEADS, NotLeader], 2, Some(2)),
+            ],
+        );
+        for _ in 0..checks {
+            test.answer(1, FOLLOWS, |report| {
+                report.http_status = Some(status);
+                report.role.as_mut().unwrap().may_follow = true;
+            });
+        }
+        expect(&mut test, &[([LEADS, LEADS, NotLeader], 2, Some(writer))]);
+    }
+}
+
+#[test]
 fn a_raft_leader_is_elected_again_although_all_followers_answer_with_an_error() {
     for status in [403, 500] {
         let mut test = start(|role| role.evidence = Evidence::Raft);

@@ -1,0 +1,87 @@
+//! Tells the operator if the followers of a Raft service get no reads, or get them without evidence
+//! that their data is current.
+
+use lb_api::{Concern, Urgency};
+use lb_config::{Config, Route};
+
+use super::Pool;
+use super::member::Member;
+use crate::action::{Action, Notice};
+use crate::event::Outcome;
+
+impl Pool {
+    /// Returns the note for `lb status`. It only applies if a service prefers the pool's replicas.
+    pub(crate) fn read_note(&self) -> Option<Concern> {
+        self.note_unused_followers()
+            .or_else(|| self.note_presumed_replicas())
+    }
+
+    /// Returns a line for the log when healthy followers are first seen to get no reads.
+    pub(crate) fn report_unused_followers(&mut self, config: &Config) -> Option<Action> {
+        if self.has_reported_followers {
+            return None;
+        }
+        let note = self.note_unused_followers()?;
+        self.has_reported_followers = true;
+        let mut services = config.services.values();
+        let is_wanted =
+            services.any(|service| service.pool == self.name && prefers_replicas(service.route));
+        let pool = self.name.clone();
+        is_wanted.then_some(Action::Notice(Notice::UnusedFollowers { pool, note }))
+    }
+
+    fn note_unused_followers(&self) -> Option<Concern> {
+        // Without a leader, the path of the check may be wrong.
+        if !self.is_raft() || self.leader().is_none() {
+            return None;
+        }
+        let status = self.members.iter().find_map(unused_follower_status)?;
+        Some(Concern {
+            urgency: Urgency::Note,
+            what: format!(
+                "Followers of {} that answer with status {status} get no reads while there is a leader.",
+                self.name
+            ),
+            mend: format!(
+                "If they can serve reads, which may then be stale, add `role.follower_status = {status}` \
+                 to the pool, or `--reads followers` to `lb run URL`. `role.replica` can test for more."
+            ),
+        })
+    }
+
+    fn note_presumed_replicas(&self) -> Option<Concern> {
+        let mut checks = self
+            .members
+            .iter()
+            .filter_map(|member| member.last_check.as_ref());
+        checks.find(|(report, _)| report.presumes_replica())?;
+        Some(Concern {
+            urgency: Urgency::Note,
+            what: format!(
+                "A follower of {} that is cut off from its leader would go on serving old data.",
+                self.name
+            ),
+            mend: "Nothing in its answers would show that. Let only current followers answer GET \
+                   /replica with status 200; if the pool has its own `role.leader`, also run \
+                   `lb init` again."
+                .to_owned(),
+        })
+    }
+}
+
+/// Returns true if a service with this route is meant to spread its connections over the replicas.
+pub(crate) const fn prefers_replicas(route: Route) -> bool {
+    matches!(route, Route::Replicas | Route::ReplicasFirst)
+}
+
+/// Returns the status of a server that says that it does not lead, and is no regular replica.
+fn unused_follower_status(member: &Member) -> Option<u16> {
+    let (check, _) = member.last_check.as_ref()?;
+    let answer = member.present_role()?;
+    let is_healthy = answer.may_follow && !answer.is_error && !answer.fails_check_path;
+    let lacks_only_role = matches!(
+        check.outcome,
+        Outcome::LastResort | Outcome::UnexpectedStatus | Outcome::UnexpectedContent
+    );
+    check.http_status.filter(|_| is_healthy && lacks_only_role)
+}
