@@ -35,6 +35,10 @@ pub struct Options {
     /// times as long [default: only the kernel program, the proxy and the checks]
     #[arg(long)]
     release: bool,
+    /// With a URL: which servers get the reads. Without it, the followers of a Raft service only get
+    /// them if they have /replica
+    #[arg(long, requires = "url", value_name = "WORD", value_parser = ["followers", "leader"])]
+    reads: Option<String>,
     /// Further options for `lb run`
     #[arg(last = true, requires = "cluster")]
     lb_options: Vec<OsString>,
@@ -181,6 +185,9 @@ impl Options {
         if let Some(file) = &self.config {
             arguments.extend(["--config".into(), file.into()]);
         }
+        if let Some(word) = &self.reads {
+            arguments.extend(["--reads", word].map(OsString::from));
+        }
         if let Some(name) = &self.interface {
             arguments.extend(["--interface", name, "--prefer-xdp"].map(OsString::from));
         }
@@ -210,6 +217,10 @@ mod tests {
         assert_eq!(
             arguments("--interface eth0 raft://a:1 -- --tls"),
             "run raft://a:1 --interface eth0 --prefer-xdp --tls"
+        );
+        assert_eq!(
+            arguments("raft://a --reads followers"),
+            "run raft://a --reads followers"
         );
         assert_eq!(arguments("--config a.toml"), "run --config a.toml");
         for line in ["--interface eth0", "--config a raft://a", "--tour raft://a"] {

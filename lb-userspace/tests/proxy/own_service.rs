@@ -1,5 +1,6 @@
 //! The page "Your own Raft service": its contract, and its settings for other answers.
 
+use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -7,13 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::thread;
 
 use lb_api::{Role, ServerState};
-use lb_config::{Config, RoleCheck};
+use lb_config::{CheckKind, Config, Extractor, RoleCheck};
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 
 use crate::agent::Agent;
 use crate::server::Port;
-use crate::wait_for;
+use crate::{connect, wait_for};
 
 const PAGE: &str = include_str!("../../../docs/start/own-service.md");
 
@@ -23,6 +24,8 @@ struct Node {
     leads: bool,
     leader: usize,
     all: [SocketAddr; 3],
+    /// The request, in lower case.
+    request: String,
 }
 
 /// Three web servers.
@@ -63,6 +66,7 @@ impl Cluster {
                             leads,
                             leader,
                             all,
+                            request: request.to_lowercase(),
                         },
                         path,
                     );
@@ -175,10 +179,18 @@ fn the_paths_are_recognized_without_requests_that_would_time_out() {
 
 #[test]
 fn an_ordinary_web_server_is_no_raft_service() {
-    for cluster in [
-        Cluster::start(|_, _| (200, Json::Null)),
-        Cluster::start(|_, _| (404, Json::Null)),
+    for (cluster, cause) in [
+        (
+            Cluster::start(|_, _| (200, Json::Null)),
+            "at any other path",
+        ),
+        (Cluster::start(|_, _| (404, Json::Null)), "404"),
     ] {
+        let error = Agent::new(&[], "").error(&["init", &cluster.url("")]);
+        assert!(
+            error.contains(cause) && !error.contains("does not answer"),
+            "{error}"
+        );
         let error = Agent::new(&[], "").error(&["init", &cluster.hosts()]);
         assert!(error.contains("--check-port"), "{error}");
     }
@@ -380,4 +392,215 @@ fn a_url_finds_a_late_list_and_keeps_its_members_without_the_named_node() {
         agent.spawn();
         expect_leader(&agent, cluster.all[leader]);
     }
+}
+
+/// Returns the node that answers a new connection to `service`.
+fn node_behind(service: SocketAddr) -> Option<usize> {
+    let (mut stream, mut answer) = (connect(service), String::new());
+    stream.write_all(b"GET /id HTTP/1.0\r\n\r\n").ok()?;
+    stream.read_to_string(&mut answer).ok()?;
+    answer.rsplit('\n').next()?.parse().ok()
+}
+
+fn expect_readers(agent: &Agent, read_port: &Port, cluster: &Cluster, readers: &[usize]) {
+    wait_for("the admin socket", || {
+        agent.output(&["status"]).status.success().then_some(())
+    });
+    let expected = BTreeSet::from_iter(readers.iter().map(|&id| cluster.all[id]));
+    agent.wait_for_status("the readers", |status| {
+        let service = status
+            .services
+            .iter()
+            .find(|service| service.name.as_str() == "read");
+        let targets = service.into_iter().flat_map(|service| &service.targets);
+        BTreeSet::from_iter(targets.map(|target| target.address)) == expected
+    });
+    let reader = wait_for("a read", || node_behind(read_port.address));
+    assert!(readers.contains(&reader), "{reader}");
+}
+
+/// Returns the note about the reads in `lb status`, on one line.
+fn read_note(agent: &Agent) -> String {
+    let status = agent.lb(&["status"]);
+    let start = ["note: Followers of", "note: A follower of"]
+        .iter()
+        .find_map(|start| status.find(start));
+    let rest = &status[start.unwrap_or(status.len())..];
+    let note = rest.split("SERVER").next().unwrap();
+    Vec::from_iter(note.split_whitespace()).join(" ")
+}
+
+/// Returns an agent whose `lb.toml` is from `lb init`, and the port for its reads.
+fn agent_with_file(arguments: &[&str]) -> (Agent, Port) {
+    let (mut agent, read_port) = agent_for(String::new());
+    let listen_port = agent.arguments.remove(0);
+    agent.url = None;
+    let file = agent.lb(&[&["init", &listen_port], arguments].concat());
+    let file = file.replace("127.0.0.1:", &format!("{}:", read_port.address.ip()));
+    agent.write_file(&format!("web.listen = 'none'\n{file}"));
+    (agent, read_port)
+}
+
+/// Has a page of each kind. Any node knows the leader.
+fn many_pages(node: &Node, path: &str) -> (u16, Json) {
+    match path {
+        "/id" => (200, node.id.into()),
+        "/active" => (if node.leads { 200 } else { 429 }, Json::Null),
+        "/flag" => (200, json!({ "is_leader": node.leads })),
+        "/names" => (200, json!({ "id": node.id, "leader": node.leader })),
+        "/v1/leader" => (200, format!("{}:8300", node.all[node.leader].ip()).into()),
+        _ => only_primary(node, path),
+    }
+}
+
+#[test]
+fn the_file_of_init_spreads_the_reads_before_and_after_an_election() {
+    for (path, hides_cut_off) in [
+        ("", true),
+        ("/active", true),
+        ("/flag", true),
+        ("/names", false),
+        ("/v1/leader", false),
+    ] {
+        let cluster = Cluster::start(many_pages);
+        let (mut agent, read_port) = agent_with_file(&[&cluster.url(path)]);
+        let file = std::fs::read_to_string(agent.path("lb.toml")).unwrap();
+        assert_eq!(file.contains("is cut off"), hides_cut_off, "{file}");
+        agent.spawn();
+        expect_readers(&agent, &read_port, &cluster, &[1, 2]);
+        cluster.claims.store(0b010, SeqCst);
+        expect_readers(&agent, &read_port, &cluster, &[0, 2]);
+        expect_leader(&agent, cluster.all[1]);
+        assert_eq!(
+            read_note(&agent).contains("/replica"),
+            hides_cut_off,
+            "{path}"
+        );
+        // The leader is replaced, but goes on claiming its role.
+        cluster.claims.store(0b110, SeqCst);
+        expect_leader(&agent, cluster.all[2]);
+        expect_readers(&agent, &read_port, &cluster, &[0]);
+    }
+}
+
+#[test]
+fn a_url_only_spreads_the_reads_with_the_option() {
+    for (path, status) in [("", 503), ("/active", 429)] {
+        let cluster = Cluster::start(many_pages);
+        let (mut agent, read_port) = agent_for(cluster.url(path));
+        agent.spawn();
+        let advice =
+            format!("`role.follower_status = {status}` to the pool, or `--reads followers`");
+        wait_for("the log", || agent.log().contains(&advice).then_some(()));
+        expect_readers(&agent, &read_port, &cluster, &[0]);
+        assert!(read_note(&agent).contains(&advice));
+        assert_eq!(agent.log().matches(&advice).count(), 1);
+
+        agent.stop(Signal::TERM);
+        agent.arguments.push("--reads=followers".to_owned());
+        agent.spawn();
+        expect_readers(&agent, &read_port, &cluster, &[1, 2]);
+        assert!(!agent.log().contains(&advice), "{}", agent.log());
+    }
+}
+
+#[test]
+fn a_path_for_replicas_decides_although_the_reads_are_spread() {
+    let cluster = Cluster::start(|node, path| match path {
+        "/replica" => (if node.id == 2 { 200 } else { 503 }, Json::Null),
+        _ => many_pages(node, path),
+    });
+    let (mut agent, read_port) = agent_for(cluster.url(""));
+    agent.arguments.push("--reads=followers".to_owned());
+    agent.spawn();
+    expect_readers(&agent, &read_port, &cluster, &[2]);
+    assert_eq!(read_note(&agent), "");
+}
+
+#[test]
+fn the_leader_alone_gets_the_reads_if_the_operator_says_so() {
+    let cluster = Cluster::start(many_pages);
+    let (mut agent, read_port) = agent_with_file(&[&cluster.url("/names"), "--reads=leader"]);
+    agent.run();
+    expect_readers(&agent, &read_port, &cluster, &[0]);
+    assert_eq!(read_note(&agent), "");
+}
+
+#[test]
+fn a_key_is_sent_in_the_header_that_the_page_asks_for() {
+    let cluster = Cluster::start(|node, path| {
+        if node.request.contains("\nx-kv-api-key: sesame\r") {
+            return many_pages(node, path);
+        }
+        (
+            401,
+            json!({ "message": "a valid `x-kv-api-key` header must be sent" }),
+        )
+    });
+    let (url, owner) = (cluster.url("/flag"), Agent::new(&[], ""));
+    let error = owner.error(&["init", &url]);
+    assert!(
+        error.contains("--token-file FILE --token-header x-kv-api-key"),
+        "{error}"
+    );
+
+    owner.write_readable("key", "sesame\n");
+    let key = format!("--token-file={}", owner.path("key").display());
+    let error = owner.error(&["init", &url, &key]);
+    assert!(error.contains("--token-header x-kv-api-key"), "{error}");
+    let error = owner.error(&["init", &url, &key, "--token-header=x-other"]);
+    assert!(error.contains("rejects"), "{error}");
+    let (mut agent, _port) = agent_with_file(&[&url, &key, "--token-header=x-kv-api-key"]);
+    let file = std::fs::read_to_string(agent.path("lb.toml")).unwrap();
+    assert!(!file.contains("sesame"), "{file}");
+    agent.run();
+    expect_leader(&agent, cluster.all[0]);
+}
+
+#[test]
+fn a_status_is_no_rule_while_the_followers_show_that_they_load() {
+    let by_path = Cluster::start(|node, path| match path {
+        "/state" | "/health" => only_primary(node, "/primary"),
+        _ => (404, Json::Null),
+    });
+    let by_body = Cluster::start(|node, _| {
+        (
+            only_primary(node, "/primary").0,
+            json!({ "ready": node.leads }),
+        )
+    });
+    for cluster in [by_path, by_body] {
+        let error = Agent::new(&[], "").error(&["init", &cluster.url("/state")]);
+        assert!(error.contains("not ready"), "{error}");
+    }
+}
+
+#[test]
+fn readiness_and_the_identity_are_offered_as_comments() {
+    let cluster = Cluster::start(|node, path| match path {
+        "/status" => {
+            let state = if node.leads { "Leader" } else { "Follower" };
+            (200, json!({ "state": state, "cluster_id": "c7" }))
+        }
+        "/ready" => (if node.leads { 200 } else { 503 }, Json::Null),
+        "/health" => (200, Json::Null),
+        _ => (404, Json::Null),
+    });
+    let file = Agent::new(&[], "").lb(&["init", &cluster.url("/status")]);
+    let settings = |file: &str| {
+        let pool = Config::parse(file).unwrap().pools.remove("db").unwrap();
+        (
+            pool.check.kind,
+            pool.identity.and_then(|identity| identity.cluster),
+        )
+    };
+    assert_eq!(settings(&file), (CheckKind::http_get(None), None));
+    let turned_on = file
+        .replace("# check.", "check.")
+        .replace("# identity.", "identity.");
+    let check = CheckKind::http_get(Some("/health".to_owned()));
+    assert_eq!(
+        settings(&turned_on),
+        (check, Some(Extractor::Pointer("/cluster_id".to_owned())))
+    );
 }

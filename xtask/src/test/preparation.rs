@@ -172,7 +172,7 @@ fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     Ok(())
 }
 
-/// Builds the packages, and the example that has its own workspace.
+/// Builds the packages, and the examples that are no part of the workspace.
 fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     if suites.contains(&Suite::Containers) {
         package::build_test_image(workspace)?;
@@ -185,6 +185,9 @@ fn build(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
     }
     if suites.contains(&Suite::DEngine) {
         build_d_engine(workspace)?;
+    }
+    if suites.contains(&Suite::RaftPrograms) {
+        build_ezraft(workspace)?;
     }
     Ok(())
 }
@@ -210,6 +213,22 @@ fn build_d_engine(workspace: &Workspace) -> Result<()> {
     ]);
     cargo.arg(workspace.output_directory("d-engine"));
     step("building the example with d-engine", || run(&mut cargo))
+}
+
+/// Installs the program of `examples/ezraft`, with the version that its README names.
+fn build_ezraft(workspace: &Workspace) -> Result<()> {
+    let mut cargo = workspace.cargo("install");
+    cargo.args([
+        "ezraft",
+        "--version=0.2.2",
+        "--example=kvstore",
+        "--locked",
+        "--debug",
+    ]);
+    cargo
+        .arg("--root")
+        .arg(workspace.output_directory("ezraft"));
+    step("building the example of EzRaft", || run(&mut cargo))
 }
 
 fn needs_package(suites: &BTreeSet<Suite>) -> bool {

@@ -30,6 +30,13 @@ pub(super) fn check_keys(system: &System, tls: Option<bool>, access: &AccessOpti
     if let Some(port) = access.common_check_port() {
         set("port", i64::from(port).into());
     }
+    if let Some((name, file)) = access.token_header.as_ref().zip(access.token_file.as_ref()) {
+        let source = Table::from_iter([("file".to_owned(), path_value(file))]);
+        set(
+            "headers",
+            Table::from_iter([(name.clone(), source.into())]).into(),
+        );
+    }
     let mut keys = certificate_keys(access);
     keys.extend(
         access
@@ -64,6 +71,7 @@ pub(super) fn certificate_keys(access: &AccessOptions) -> Table {
 /// Returns the keys of `login`.
 pub(super) fn login_keys(system: &System, access: &AccessOptions) -> Table {
     let can_be_exposed = access.has_secret() && system.check_type() == CheckType::Postgresql;
+    let bearer_token = (access.token_file.as_deref()).filter(|_| access.token_header.is_none());
     let keys = [
         ("user", access.user.as_deref().map(Value::from)),
         (
@@ -77,7 +85,7 @@ pub(super) fn login_keys(system: &System, access: &AccessOptions) -> Table {
             "password_file",
             access.password_file.as_deref().map(path_value),
         ),
-        ("token_file", access.token_file.as_deref().map(path_value)),
+        ("token_file", bearer_token.map(path_value)),
         ("database", access.database.as_deref().map(Value::from)),
         ("allow_cleartext", can_be_exposed.then_some(false.into())),
     ];

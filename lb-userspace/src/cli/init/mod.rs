@@ -73,8 +73,16 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
 
     let survey = runtime.block_on(ask::survey(&target, &SystemResolver::default()));
     let survey = survey.map_err(Failure::Problems)?;
-    let pages = (target.path.as_ref())
-        .map(|path| runtime.block_on(ask::pages(&survey, path, &[conclude::REPLICA_PATH])));
+    let system = survey.system();
+    let path = target.path.as_deref().or(system.leader_path());
+    let pages = (path.filter(|_| system.is_generic())).map(|path| {
+        runtime.block_on(ask::pages(
+            &target,
+            &survey,
+            path,
+            &conclude::further_paths(),
+        ))
+    });
     let host = conclude::Host {
         peers: runtime.block_on(ask::peers(&arguments.peers, &survey)),
         has_privileges: check_privileges().is_ok(),

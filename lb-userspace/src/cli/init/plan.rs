@@ -35,6 +35,16 @@ pub(super) struct PoolPlan {
     /// The name that a comment offers for `identity.expect`.
     pub cluster_name: Option<String>,
     pub role: RolePlan,
+    pub offers: Offers,
+}
+
+/// Settings for a Raft service that only the operator can judge, so the file has them as comments.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Offers {
+    /// For `check.path`.
+    pub readiness_path: Option<&'static str>,
+    /// For `identity.cluster`.
+    pub cluster_id: Option<Value>,
 }
 
 /// How the servers show their roles, as far as that differs from the system's defaults.
@@ -44,4 +54,8 @@ pub(super) struct RolePlan {
     pub keys: Table,
     /// The comment above that table.
     pub comment: Vec<String>,
+    /// The value of `check.last_resort`.
+    pub last_resort: Option<Table>,
+    /// True if a follower that is cut off from its leader gives the same answer as before.
+    pub hides_cut_off: bool,
 }

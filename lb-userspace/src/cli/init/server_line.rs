@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use futures_util::future::join_all;
-use lb_config::{Endpoint, ServerName, System};
+use lb_config::{Endpoint, Sender, ServerName, System};
 use lb_host::network::resolver::SystemResolver;
 use toml::{Table, Value};
 
@@ -113,6 +113,16 @@ impl Resolved {
     pub fn addresses(&self) -> [SocketAddr; 2] {
         let check_port = self.line.check_port.unwrap_or(self.address.port());
         [self.address, SocketAddr::new(self.address.ip(), check_port)]
+    }
+
+    /// Returns the addresses with which the agent compares an address in the server's answer.
+    pub fn as_sender(&self) -> Sender {
+        let has_name = matches!(self.line.address, Endpoint::Host(_));
+        Sender {
+            ip: self.address.ip(),
+            host_name: has_name.then(|| self.line.address.host()),
+            ports: self.addresses().map(|address| address.port()),
+        }
     }
 
     /// Looks up the server's address. As for `listen = "*"`, IPv4 is preferred.

@@ -20,15 +20,22 @@ pub(in crate::cli) struct AccessOptions {
     /// server on this host has one of the two]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
     pub listen_port: Option<u16>,
+    /// Which servers get the reads. Those of followers can be stale [default: followers; but for `lb run
+    /// raft://…`, the leader unless the nodes have /replica]
+    #[arg(long, value_name = "WORD", value_enum)]
+    pub reads: Option<Reads>,
     /// The user for health checks [default for PostgreSQL and MySQL: lb]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
     /// The file with the password for health checks
     #[arg(long, value_name = "FILE", value_parser = absolute_path())]
     pub password_file: Option<PathBuf>,
-    /// The file with the token for health checks, for Consul and Nomad
+    /// The file with the token for health checks, for Consul, Nomad or your own service
     #[arg(long, value_name = "FILE", value_parser = absolute_path(), conflicts_with_all = ["user", "password_file"])]
     pub token_file: Option<PathBuf>,
+    /// The HTTP header that gets the token, such as X-Api-Key [default: Authorization, as a bearer token]
+    #[arg(long, value_name = "NAME", requires = "token_file")]
+    pub token_header: Option<String>,
     /// The CA certificates of the servers, for health checks with TLS
     #[arg(long, value_name = "FILE", value_parser = absolute_path())]
     pub ca_file: Option<PathBuf>,
@@ -50,6 +57,15 @@ pub(in crate::cli) struct AccessOptions {
     /// From the URL.
     #[arg(skip)]
     pub database: Option<String>,
+}
+
+/// The value of `--reads`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(in crate::cli) enum Reads {
+    /// The followers, or the leader if none is available.
+    Followers,
+    /// Only the leader.
+    Leader,
 }
 
 fn absolute_path() -> impl TypedValueParser<Value = PathBuf> {
@@ -134,7 +150,7 @@ impl Target {
         };
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let is_generic = system.is_some_and(|system| system.init.generalizes.is_some());
+        let is_generic = system.is_some_and(|system| system.is_generic());
         let (rest, path) = match rest.find('/').filter(|_| is_generic) {
             Some(start) => (&rest[..start], parse_path(&rest[start..])?),
             None => (rest, None),

@@ -16,7 +16,7 @@ use tracing::{error, info, warn};
 use super::ask::{self, Network, Pages, Survey};
 use super::conclude::{self, UrlPool};
 use super::plan::{Plan, PoolPlan};
-use super::target::{AccessOptions, Target};
+use super::target::{AccessOptions, Reads, Target};
 use super::{Failure, invalid};
 
 /// Time between two attempts to examine a cluster that does not answer.
@@ -134,14 +134,16 @@ impl Updater {
     }
 }
 
-/// Examines the cluster, and requests the URL's path from each node.
+/// Examines the cluster, and requests the leader's path from each node if a conclusion needs that.
 async fn examine(
     target: &Target,
     resolver: &SystemResolver,
 ) -> Result<(Survey, Option<Pages>), Vec<String>> {
     let survey = ask::survey(target, resolver).await?;
-    let pages = match &target.path {
-        Some(path) => Some(ask::pages(&survey, path, &[]).await),
+    let spreads = target.access.reads == Some(Reads::Followers);
+    let usual_path = survey.system().leader_path().filter(|_| spreads);
+    let pages = match target.path.as_deref().or(usual_path) {
+        Some(path) => Some(ask::pages(target, &survey, path, &[]).await),
         None => None,
     };
     Ok((survey, pages))

@@ -195,11 +195,8 @@ async fn use_only_port(
     given: &[GivenHost],
 ) -> Result<(), String> {
     let (system, check_port) = (approach.system, server.line.check_port);
-    let leader_path = system
-        .pool_default(&["role", "leader"])
-        .and_then(Value::as_str);
     if let Some(port) = check_port.filter(|_| check_port != system.check_port())
-        && leader_path == Some("/primary")
+        && system.leader_path() == Some("/primary")
         && given.iter().any(|host| host.port == check_port)
         && probe_port(server.address, TIMEOUT).await.is_err()
         && list::entries(approach, server)

@@ -48,6 +48,9 @@ pub(super) async fn find_system<'a>(
             return Ok(Detected { host, best, others });
         }
         tried.push(match target.system {
+            Some(system) if system.is_generic() => {
+                format!("lb: found no page with a role on {}; tried:", host.name)
+            }
             Some(system) => format!("lb: {} does not answer on {}:", system.name, host.name),
             None => format!("lb: found no known system on {}; tried:", host.name),
         });
@@ -59,11 +62,8 @@ pub(super) async fn find_system<'a>(
                 .to_owned(),
         );
     }
-    if target
-        .system
-        .is_none_or(|system| system.init.generalizes.is_some())
-    {
-        tried.push("For your own service, name the page on which the nodes show their role: `lb init raft://HOST:PORT,HOST:PORT/PATH`. If it has another port, add --check-port PORT.".to_owned());
+    if target.system.is_none_or(|system| system.is_generic()) {
+        tried.push("For your own service, name the page on which the nodes show their role: `lb init raft://HOST:PORT,HOST:PORT/PATH`. If it has another port, add --check-port PORT. If they have no such page, add one: GET /primary with status 200 on the leader, and 503 on the other nodes.".to_owned());
     }
     Err(tried)
 }
@@ -157,7 +157,7 @@ fn attempts(
     if systems.iter().any(is_default) {
         // Any service can use the port of another system, but clients must not go to an API.
         let is_api = systems.iter().any(|system| system.check_port() == port);
-        systems.retain(|system| is_default(system) || system.init.generalizes.is_some() && !is_api);
+        systems.retain(|system| is_default(system) || system.is_generic() && !is_api);
     }
     systems.sort_by_key(|system| system.init.rank);
     if given_check_port.is_some() {
@@ -207,7 +207,7 @@ async fn identify(
     let is_default_port = [system.port(), system.check_port(), system.init.tls_port]
         .contains(&server.line.check_port.or(Some(server.address.port())));
     let mut failures = Vec::new();
-    let is_generic = system.init.generalizes.is_some();
+    let is_generic = system.is_generic();
     // Servers answer a request without TLS with status 400.
     let has_answered =
         |report: &CheckReport| report.role.is_some() && report.http_status != Some(400);
@@ -274,7 +274,26 @@ async fn identify(
         .position(|found| has_answered(&found.report))
     {
         Some(index) if is_named && !is_generic => Ok(failures.swap_remove(index)),
-        index => Err(failures.swap_remove(index.unwrap_or(0)).report.detail),
+        index => Err(describe_failure(failures.swap_remove(index.unwrap_or(0)))),
+    }
+}
+
+/// Returns why the answer is not that of the system.
+fn describe_failure(found: Found) -> String {
+    let detail = found.report.detail;
+    match found.report.http_status {
+        _ if !found.system.is_generic() => detail,
+        None if found.report.outcome.passed() => {
+            format!("{detail}, but at any other path, too, so that shows no role")
+        }
+        Some(404) => {
+            format!("{detail}; if only the leader has this page, try again after the election")
+        }
+        Some(403) => format!(
+            "{detail}; if the page needs a key, add --token-file FILE, and --token-header NAME if \
+             the key has its own header"
+        ),
+        _ => detail,
     }
 }
 

@@ -23,6 +23,7 @@ pub(super) use network::{Network, peers};
 pub(super) use pages::{Answer, Pages, pages};
 pub(super) use ports::WRITE_PORT;
 pub(super) use reach::Reach;
+pub(super) use variants::UNKNOWN_PATH;
 
 use super::target::Target;
 

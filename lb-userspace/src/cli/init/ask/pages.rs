@@ -6,7 +6,9 @@ use lb_config::Endpoint;
 use lb_config::secrets::{hide_passwords, hide_query};
 
 use super::Survey;
+use crate::cli::init::approach::Approach;
 use crate::cli::init::server_line::Resolved;
+use crate::cli::init::target::Target;
 
 /// What the nodes have answered.
 pub struct Pages {
@@ -32,10 +34,15 @@ impl Answer {
         &self.pages[0].1
     }
 
+    /// Returns the status with which the node has answered `path`.
+    pub fn status_at(&self, path: &str) -> Option<u16> {
+        let (_, page) = self.pages.iter().find(|(own, _)| own == path)?;
+        Some(page.status)
+    }
+
     /// Returns true if the node has answered `path` with status 200.
     pub fn passes(&self, path: &str) -> bool {
-        let mut pages = self.pages.iter();
-        pages.any(|(own, page)| own == path && page.status == 200)
+        self.status_at(path) == Some(200)
     }
 
     /// Returns a text of this node for a message.
@@ -44,19 +51,34 @@ impl Answer {
     }
 }
 
+impl Pages {
+    /// Returns the status of each answer.
+    pub fn statuses(&self) -> Vec<u16> {
+        Vec::from_iter(self.answers.iter().map(|answer| answer.page().status))
+    }
+}
+
 /// Sends GET for `path` to each server, and then for the `further_paths` to each one that answers.
-pub async fn pages(survey: &Survey, path: &str, further_paths: &[&str]) -> Pages {
+pub async fn pages(target: &Target, survey: &Survey, path: &str, further_paths: &[&str]) -> Pages {
     let mut pages = Pages {
         path: path.to_owned(),
         answers: Vec::new(),
         failures: Vec::new(),
     };
-    // Further requests with a wrong login could lock the account.
-    if survey.contact.needs_login() {
-        return pages;
-    }
-    let servers = survey.members.resolved();
-    let requests = (servers.iter()).map(|server| ask(survey, server.clone(), path, further_paths));
+    let contact = &survey.contact;
+    let (approach, servers, further_paths) = if contact.needs_login() {
+        // A wrong login could lock the account. One answer without any may say what is needed.
+        let anonymous = Approach::anonymous(survey.system(), contact.tls, target);
+        (anonymous, vec![contact.server.clone()], &[][..])
+    } else {
+        (
+            contact.approach.clone(),
+            survey.members.resolved(),
+            further_paths,
+        )
+    };
+    let requests =
+        (servers.iter()).map(|server| ask(&approach, server.clone(), path, further_paths));
     for (server, result) in servers.iter().zip(join_all(requests).await) {
         match result {
             Ok(answer) => pages.answers.push(answer),
@@ -67,12 +89,12 @@ pub async fn pages(survey: &Survey, path: &str, further_paths: &[&str]) -> Pages
 }
 
 async fn ask(
-    survey: &Survey,
+    approach: &Approach,
     server: Resolved,
     path: &str,
     further_paths: &[&str],
 ) -> Result<Answer, String> {
-    let inspector = survey.contact.approach.inspector(&server)?;
+    let inspector = approach.inspector(&server)?;
     let mut pages = vec![(path.to_owned(), inspector.page(path).await?)];
     let further = join_all(further_paths.iter().map(|path| inspector.page(path))).await;
     for (&path, page) in further_paths.iter().zip(further) {

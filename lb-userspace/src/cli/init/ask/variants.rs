@@ -9,6 +9,9 @@ use super::list::named_by;
 use crate::cli::init::approach::Approach;
 use crate::cli::init::server_line::Resolved;
 
+/// A path that no service has.
+pub const UNKNOWN_PATH: &str = "/lb-expects-status-404";
+
 /// Returns a more specific system with the same protocol, whose `open_port` a firewall hides.
 pub(super) async fn hidden_system(
     approach: &Approach,
@@ -28,7 +31,7 @@ pub(super) async fn hidden_system(
 
 /// Returns true for a web server that answers any path with status 200, and so seems to lead.
 pub(super) async fn answers_any_path(approach: &Approach, server: &Resolved) -> bool {
-    for path in ["/replica", "/lb-expects-status-404"] {
+    for path in ["/replica", UNKNOWN_PATH] {
         let approach = approach.with("role", toml! { leader = path replica = false });
         if let Ok(inspector) = approach.inspector(server)
             && inspector.check().await.outcome != lb_engine::Outcome::Answered

@@ -90,9 +90,16 @@ fn summarize_server(server: &Endpoint, report: &CheckReport, roles: &[Summary]) 
     }
 }
 
+fn only_follows(report: &CheckReport) -> bool {
+    let may_follow = report.role.as_ref().is_some_and(|role| role.may_follow);
+    may_follow && report.outcome == Outcome::LastResort
+}
+
 /// Returns the result of a check in a few words.
 pub(super) fn summarize(report: &CheckReport) -> String {
     match report.role.as_ref().map(|role| role.role) {
+        // It gets no reads while there is a leader, so "replica" would promise too much.
+        _ if only_follows(report) => "follower".to_owned(),
         Some(role @ (Role::Leader | Role::Replica)) => role.to_string(),
         _ if report.outcome.passed() => "healthy".to_owned(),
         _ if needs_login(report) && report.outcome != Outcome::LoginRejected => {

@@ -49,11 +49,13 @@ pub fn for_file(
         None => status_page::Proposal::default(),
     };
     let mut report = findings::describe(target, survey, &proposal.roles);
+    report.extend(proposal.remark);
     let (access, steps) = complete_access(target, survey);
     report.extend(steps);
     let pool = PoolPlan {
         access,
         role: proposal.role,
+        offers: proposal.offers,
         ..plain_pool(target, survey)
     };
 

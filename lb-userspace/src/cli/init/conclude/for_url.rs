@@ -3,16 +3,17 @@
 use std::net::SocketAddr;
 
 use lb_config::secrets::hide_query;
-use lb_config::{Member, System};
+use lb_config::{Evidence, Member, System};
 use toml::Value;
 
+use super::status_page::{follower_status_key, follower_statuses};
 use super::{advice, discover_of, doubt, findings, obstacle, plain_pool, refusal};
 use crate::cli::Failure;
 use crate::cli::init::ask::{ListUse, Pages, Survey};
 use crate::cli::init::keys::asks_another_program;
-use crate::cli::init::plan::{PoolPlan, RolePlan};
+use crate::cli::init::plan::{Offers, PoolPlan, RolePlan};
 use crate::cli::init::server_line::ServerLine;
-use crate::cli::init::target::Target;
+use crate::cli::init::target::{Reads, Target};
 
 /// The pool for a URL, and the lines for the log.
 pub struct UrlPool {
@@ -37,7 +38,7 @@ pub fn pool_of_url(
         return Err(missing_login(target, survey, findings));
     }
     let mut warnings = Vec::from_iter(doubt(survey));
-    if let Some(pages) = pages {
+    if let Some(pages) = pages.filter(|_| target.path.is_some()) {
         warnings.extend(check_claims(pages)?);
     }
     if members.servers.len() == 1 {
@@ -65,7 +66,7 @@ pub fn pool_of_url(
     let pool = PoolPlan {
         servers: named_servers(survey),
         discover,
-        role: role_of(target),
+        role: role_of(survey.system(), target, pages),
         ..plain_pool(target, survey)
     };
     Ok(UrlPool {
@@ -85,13 +86,29 @@ pub fn pool_of_silent_url(system: &'static System, target: &Target, stored: &[Me
         has_session_login: asks_another_program(system) && target.access.token_file.is_none(),
         discover: repeated_search(system).or_else(|| list_of_stored(system, target, stored)),
         cluster_name: None,
-        role: role_of(target),
+        role: role_of(system, target, None),
+        offers: Offers::default(),
     }
 }
 
-fn role_of(target: &Target) -> RolePlan {
+/// Returns the keys of `role`. Without `--reads followers`, a follower needs the path for replicas:
+/// some followers refuse reads, and some programs rely on fresh ones.
+fn role_of(system: &System, target: &Target, pages: Option<&Pages>) -> RolePlan {
+    let mut keys = target.role_keys();
+    let evidence = system
+        .pool_default(&["role", "evidence"])
+        .and_then(Value::as_str);
+    let may_lack_replica_path =
+        system.leader_path().is_some() && evidence == Some(Evidence::Raft.word());
+    if may_lack_replica_path && target.access.reads == Some(Reads::Followers) {
+        let statuses = pages.map(Pages::statuses).unwrap_or_default();
+        keys.extend(follower_status_key(&follower_statuses(
+            &statuses,
+            target.path.is_none(),
+        )));
+    }
     RolePlan {
-        keys: target.role_keys(),
+        keys,
         ..RolePlan::default()
     }
 }

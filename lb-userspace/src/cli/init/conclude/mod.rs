@@ -9,11 +9,11 @@ mod status_page;
 pub(super) use for_file::{Host, for_file};
 pub(super) use for_url::{UrlPool, pool_of_silent_url, pool_of_url};
 use lb_config::text::printable_lines;
-pub(super) use status_page::REPLICA_PATH;
+pub(super) use status_page::further_paths;
 use toml::Value;
 
 use super::ask::{ListUse, Network, Reach, Survey, WRITE_PORT};
-use super::plan::{Plan, PoolPlan, RolePlan};
+use super::plan::{Offers, Plan, PoolPlan, RolePlan};
 use super::target::Target;
 use crate::cli::Failure;
 
@@ -29,6 +29,7 @@ fn plain_pool(target: &Target, survey: &Survey) -> PoolPlan {
         discover: discover_of(survey),
         cluster_name: survey.contact.cluster_name.clone(),
         role: RolePlan::default(),
+        offers: Offers::default(),
     }
 }
 

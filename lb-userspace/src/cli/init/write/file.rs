@@ -11,7 +11,8 @@ use toml::Value;
 use crate::cli::init::ask::Reach;
 use crate::cli::init::keys::{check_keys, login_keys};
 use crate::cli::init::peers::{KEY_FILE, PeerLayout};
-use crate::cli::init::plan::{Plan, PoolPlan, RolePlan};
+use crate::cli::init::plan::{Offers, Plan, PoolPlan, RolePlan};
+use crate::cli::init::target::Reads;
 
 impl fmt::Display for Plan {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -32,6 +33,7 @@ impl fmt::Display for Plan {
             write_peers(out, peers)?;
         }
         write_pool(out, &self.pool)?;
+        write_offers(out, &self.pool.offers)?;
         write_role(out, &self.pool.role)?;
         write_services(out, self)
     }
@@ -77,12 +79,10 @@ fn write_pool(out: &mut fmt::Formatter<'_>, pool: &PoolPlan) -> fmt::Result {
             login.insert("allow_cleartext".to_owned(), false.into());
         }
     }
-    let check = check_keys(system, pool.tls, access);
-    for (key, table) in [(login_key, login), ("check", check)] {
-        if !table.is_empty() {
-            writeln!(out, "{key} = {}", format_value(&table.into()))?;
-        }
+    if !login.is_empty() {
+        writeln!(out, "{login_key} = {}", format_value(&login.into()))?;
     }
+    write_check(out, pool)?;
     if let Some(discover) = &pool.discover {
         writeln!(out, "discover = {}", format_value(discover))?;
     }
@@ -92,6 +92,50 @@ fn write_pool(out: &mut fmt::Formatter<'_>, pool: &PoolPlan) -> fmt::Result {
             "# This refuses the servers of other clusters. Turn it on, unless a second site with another\n\
                  # name must be able to take over.\n# identity.expect = {}",
             format_value(&name.as_str().into())
+        )?;
+    }
+    Ok(())
+}
+
+fn write_check(out: &mut fmt::Formatter<'_>, pool: &PoolPlan) -> fmt::Result {
+    let check = check_keys(pool.system, pool.tls, &pool.access);
+    if check.is_empty() && pool.role.last_resort.is_none() {
+        return Ok(());
+    }
+    if !pool.system.is_generic() {
+        return writeln!(out, "check = {}", format_value(&check.into()));
+    }
+    // TOML allows no further key for an inline table, such as the `check.path` that is offered.
+    for (key, value) in &check {
+        writeln!(out, "check.{key} = {}", format_value(value))?;
+    }
+    if let Some(condition) = pool.role.last_resort.clone() {
+        writeln!(out, "# In an election, reads go on at these nodes.")?;
+        writeln!(
+            out,
+            "check.last_resort = {}",
+            format_value(&condition.into())
+        )?;
+    }
+    Ok(())
+}
+
+fn write_offers(out: &mut fmt::Formatter<'_>, offers: &Offers) -> fmt::Result {
+    if let Some(path) = offers.readiness_path {
+        writeln!(
+            out,
+            "# All nodes pass {path}. With the next key, a node gets no clients while it fails that path, for\n\
+             # example after a restart. If the path needs a quorum, reads then stop in each election.\n\
+             # check.path = \"{path}\""
+        )?;
+    }
+    if let Some(place) = &offers.cluster_id {
+        writeln!(
+            out,
+            "# All nodes have the same value here. If it is the ID of their cluster, turn the next key on: a\n\
+             # node that has started a cluster of its own then gets no clients.\n\
+             # identity.cluster = {}",
+            format_value(place)
         )?;
     }
     Ok(())
@@ -153,6 +197,7 @@ fn write_services(out: &mut fmt::Formatter<'_>, plan: &Plan) -> fmt::Result {
         }
         Reach::Proxy | Reach::Loopback => "mode = \"proxy\"\n",
     };
+    let (read_route, read_comment) = describe_reads(&plan.pool);
     write!(
         out,
         "\n{comment}\n\
@@ -161,13 +206,30 @@ fn write_services(out: &mut fmt::Formatter<'_>, plan: &Plan) -> fmt::Result {
              pool = \"db\"\n\
              route = \"{route}\"\n\
              {path}\n\
-             # The replicas, or the leader if no replica is UP.\n\
+             {read_comment}\n\
              [service.read]\n\
              listen = \"{host}:{read_port}\"\n\
              pool = \"db\"\n\
-             route = \"replicas-first\"\n\
+             route = \"{read_route}\"\n\
              {path}"
     )
+}
+
+/// Returns the route of the read service, and the comment above it.
+fn describe_reads(pool: &PoolPlan) -> (Route, String) {
+    if pool.access.reads == Some(Reads::Leader) {
+        let comment = "# Only the leader. route = \"replicas-first\" spreads the reads, which can then be stale.";
+        return (Route::Leader, comment.to_owned());
+    }
+    let mut comment = "# The replicas, or the leader if no replica is UP.".to_owned();
+    if pool.system.is_generic() {
+        comment += "\n# Their data can be stale. If that harms a client, or if followers refuse reads, write route = \"leader\".";
+    }
+    if pool.role.hides_cut_off {
+        comment += "\n# Nothing shows that a follower is cut off from its leader, so it would go on serving old data.\n\
+                    # To prevent that, let only current followers answer GET /replica with 200, and run `lb init` again.";
+    }
+    (Route::ReplicasFirst, comment)
 }
 
 #[cfg(test)]
@@ -194,6 +256,7 @@ mod tests {
                     discover: None,
                     cluster_name: None,
                     role: RolePlan::default(),
+                    offers: Offers::default(),
                 },
                 network: Network {
                     reach: Reach::Ethernet,

@@ -7,6 +7,8 @@ use regex::{Regex, escape};
 use serde_json::Value as Json;
 use toml::{Table, Value, toml};
 
+use super::labels;
+
 /// Matches the labels of a metric, which can differ between nodes.
 const LABELS: &str = r"\{.*\}";
 /// The characters that end a value in a text.
@@ -19,6 +21,8 @@ pub(super) enum Place {
     Pointer(String),
     /// After a key in a text. `prefix` is a regular expression for the key and its separator.
     Text { key: String, prefix: String },
+    /// In a label of the only series of a metric that has the value 1.
+    Label { metric: String, label: String },
     /// The value is the whole answer.
     Body,
 }
@@ -27,7 +31,9 @@ impl Place {
     /// Returns the name for messages.
     pub fn name(&self) -> &str {
         match self {
-            Self::Pointer(name) | Self::Text { key: name, .. } => name,
+            Self::Pointer(name)
+            | Self::Text { key: name, .. }
+            | Self::Label { metric: name, .. } => name,
             Self::Body => "the body",
         }
     }
@@ -46,6 +52,7 @@ impl Place {
                 return toml! { pointer = pointer equals = equals };
             }
             Self::Text { prefix, .. } => format!("{prefix}({choices})([{DELIMITERS}]|$)"),
+            Self::Label { metric, label } => labels::regex(metric, label, &choices),
             Self::Body => format!(r"^\s*({choices})\s*$"),
         };
         toml! { regex = regex }
@@ -59,8 +66,22 @@ impl Place {
                 let regex = format!("{prefix}([0-9]+)");
                 Some(toml! { regex = regex }.into())
             }
-            Self::Body => None,
+            Self::Label { .. } | Self::Body => None,
         }
+    }
+
+    /// Returns the key `pointer`, or a `regex` whose only group is any value at this place.
+    pub fn selector(&self) -> Table {
+        let regex = match self {
+            Self::Pointer(pointer) => {
+                let pointer = pointer.as_str();
+                return toml! { pointer = pointer };
+            }
+            Self::Text { prefix, .. } => format!("{prefix}([^{DELIMITERS}]+)"),
+            Self::Label { metric, label } => labels::regex(metric, label, r#"[^"]+"#),
+            Self::Body => r#"^\s*"?([^\s"]+)"?\s*$"#.to_owned(),
+        };
+        toml! { regex = regex }
     }
 }
 
@@ -83,6 +104,7 @@ impl Field {
             keys: match place {
                 Place::Pointer(pointer) => normalize(pointer),
                 Place::Text { key, .. } => format!("/{}", normalize(key)),
+                Place::Label { metric, label } => normalize(&format!("/{metric}/{label}")),
                 Place::Body => String::new(),
             },
             values: pages.iter().map(|page| page.get(place).cloned()).collect(),
@@ -169,6 +191,7 @@ fn split_text(text: &str) -> BTreeMap<Place, String> {
     }
     // A repeated key belongs to a list, for example of the peers.
     values.retain(|place, _| !repeated.contains(place));
+    values.extend(labels::find(text));
     if text.trim().lines().count() == 1 {
         values.insert(Place::Body, text.trim().to_owned());
     }

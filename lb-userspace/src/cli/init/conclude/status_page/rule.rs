@@ -1,15 +1,32 @@
 //! Finds the rule that tells the leader's answer from the other answers.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
+use lb_config::Sender;
 use toml::{Table, toml};
 
-use super::fields::{Field, Place};
+use super::claims::{self, Claim, Kind, UnclearAddress};
+use super::fields::Field;
+use super::replicas::{self, follower_status_key, follower_statuses, is_server_error};
 use super::vocabulary::{
-    ACTIVE, DENIAL, FALSE, FLAG_KEY, FOLLOWER, LEADER, LEADER_NAME_KEY, LEARNER, OTHER_ROLE,
-    OWN_NAME_KEY, PEER_KEY, QUESTION_KEY, ROLE_KEY, STATIC_KEY, TERM_KEY, TRUE, VOTE_KEY,
+    DENIAL, FALSE, HEALTH_PATH, LEADER_PATH, PEER_KEY, ROLE_KEY, STATIC_KEY, TERM_KEY,
 };
+
+/// What the nodes have answered at `path`.
+pub(super) struct Observation<'a> {
+    pub path: &'a str,
+    /// One for each node that has answered.
+    pub statuses: &'a [u16],
+    pub fields: &'a [Field],
+    /// The nodes that have answered, and then the other servers.
+    pub servers: &'a [Sender],
+    /// The nodes that answer `/replica` with status 200.
+    pub replicas: &'a [usize],
+    /// True if a node answers a path that it cannot know with status 200.
+    pub passes_any_path: bool,
+    /// True if a node answers with an error, and shows in another way that it is not ready.
+    pub has_loading_node: bool,
+}
 
 /// How the nodes report their roles.
 #[derive(Debug)]
@@ -18,58 +35,75 @@ pub(super) struct Rule<'a> {
     pub leader: usize,
     /// The table `role` of the pool.
     pub keys: Table,
+    /// The value of `check.last_resort`.
+    pub last_resort: Option<Table>,
     /// The fields that `keys` refers to.
     pub fields: Vec<&'a Field>,
+    /// True if each node that does not lead counts as a replica.
+    pub hides_cut_off: bool,
 }
 
 /// Why there is no rule.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unclear {
-    #[error("no answer shows a leader in a way that lb knows")]
+    #[error("no answer shows a leader in a way that lb knows. During an election, try again")]
     NoLeader,
-    #[error("the answers disagree about the leader")]
+    #[error("the answers disagree about the leader. During an election, try again")]
     Contradiction,
+    #[error(
+        "only one node passes this path, but its name suggests readiness, which the followers may \
+         reach later. Name a page that shows the role"
+    )]
+    Readiness,
+    #[error(
+        "only one node passes this path, but the others are not ready, and may pass it later. Try \
+         again when they are"
+    )]
+    Loading,
+    #[error(
+        "the page only has the leader's address, and that could mean two of the servers, because \
+         they share a host. Name a page on which each node describes itself"
+    )]
+    SharedHost,
+    #[error(
+        "the page only has the leader's address, and no server has that host. Name all servers in \
+         the URL, as the page does"
+    )]
+    UnknownHost,
 }
 
-/// A field by which some nodes claim to lead.
-struct Claim<'a> {
-    field: &'a Field,
-    kind: Kind<'a>,
-    nodes: Vec<usize>,
-}
-
-enum Kind<'a> {
-    Word,
-    Flag,
-    /// The field has the leader's name, and `own` the name of the node that answers.
-    Name {
-        own: &'a Field,
-    },
-}
-
-/// Returns the rule for nodes that have answered `path` with these statuses and fields.
-pub(super) fn find<'a>(
-    path: &str,
-    statuses: &[u16],
-    fields: &'a [Field],
-) -> Result<Rule<'a>, Unclear> {
-    let passing = Vec::from_iter((0..statuses.len()).filter(|&node| statuses[node] == 200));
-    let fields = Vec::from_iter(
-        fields
-            .iter()
-            .filter(|field| !PEER_KEY.contains(&field.keys)),
-    );
-    let mut current = fields.clone();
+/// Returns the rule for these answers.
+pub(super) fn find<'a>(seen: &Observation<'a>) -> Result<Rule<'a>, Unclear> {
+    let nodes = 0..seen.statuses.len();
+    let passing = Vec::from_iter(nodes.filter(|&node| seen.statuses[node] == 200));
+    if passing.is_empty() {
+        return Err(Unclear::NoLeader);
+    }
+    let own_fields = seen
+        .fields
+        .iter()
+        .filter(|field| !PEER_KEY.contains(&field.keys));
+    let own_fields = Vec::from_iter(own_fields);
+    let mut current = own_fields.clone();
     current.retain(|field| !STATIC_KEY.contains(&field.keys));
-    let claims = find_claims(path, &current, &fields, &passing);
-    let mut rule = match (&passing[..], claims.first()) {
-        (&[leader], _) => Rule {
-            leader,
-            keys: toml! { leader = path replica = false },
-            fields: Vec::new(),
-        },
-        ([], _) | (_, None) => return Err(Unclear::NoLeader),
-        (_, Some(claim)) => Rule::of_claim(path, claim),
+
+    let mut claims = claims::find(seen.path, &current, &own_fields, &passing);
+    if claims.is_empty() {
+        match claims::by_address(seen.path, &current, seen.servers) {
+            Ok(claim) => claims.extend(claim),
+            // The status may still show the leader.
+            Err(_) if passing.len() == 1 => {}
+            Err(UnclearAddress::SharedHost) => return Err(Unclear::SharedHost),
+            Err(UnclearAddress::UnknownHost) => return Err(Unclear::UnknownHost),
+        }
+    }
+    let mut rule = match (claims.first(), &passing[..]) {
+        (None, &[leader]) => by_status(seen, leader)?,
+        (None, _) => return Err(Unclear::NoLeader),
+        (Some(claim), &[leader]) if is_status_deliberate(seen) && !seen.has_loading_node => {
+            by_status_and_claim(seen, claim, leader)
+        }
+        (Some(claim), _) => by_claim(seen, claim, &current, &own_fields),
     };
     let has_rival = claims.iter().any(|claim| claim.nodes != [rule.leader]);
     if has_rival || current.iter().any(|field| denies(field, rule.leader)) {
@@ -84,141 +118,134 @@ pub(super) fn find<'a>(
     Ok(rule)
 }
 
-impl<'a> Rule<'a> {
-    fn of_claim(path: &str, claim: &Claim<'a>) -> Self {
-        let (leader, field) = (claim.nodes[0], claim.field);
-        let mut fields = vec![field];
-        let mut keys = toml! { path = path };
-        if let Kind::Name { own } = claim.kind {
-            fields.push(own);
-            let (named, own) = (field.place.name(), own.place.name());
-            keys.extend(toml! {
-                leader = { pointer = named, same_as = own }
-                node = own
-                leader_node = named
-            });
-        } else {
-            let condition = field.place.condition(field.value(leader).as_slice());
-            keys.insert("leader".to_owned(), condition.into());
-        }
-        if let Kind::Word = claim.kind
-            && let Some(condition) = replica_condition(field)
-        {
-            keys.insert("replica".to_owned(), condition.into());
-        }
-        Self {
-            leader,
-            keys,
-            fields,
-        }
-    }
+/// Returns true if the followers' status is meant to show their role. Otherwise, they may only have it
+/// while they load their data.
+fn is_status_deliberate(seen: &Observation<'_>) -> bool {
+    let is_no_failure = |&status: &u16| status != 200 && !is_server_error(status);
+    LEADER_PATH.contains(seen.path) || seen.statuses.iter().any(is_no_failure)
 }
 
-/// Returns the claims in the `current` fields, the most explicit one first.
-fn find_claims<'a>(
-    path: &str,
+/// Returns the rule for a page that only differs in its status.
+fn by_status<'a>(seen: &Observation<'a>, leader: usize) -> Result<Rule<'a>, Unclear> {
+    let path = seen.path;
+    if !is_status_deliberate(seen) {
+        if HEALTH_PATH.contains(path) {
+            return Err(Unclear::Readiness);
+        }
+        if seen.has_loading_node {
+            return Err(Unclear::Loading);
+        }
+    }
+    let mut keys = toml! { leader = path };
+    let has_replica_path = seen.replicas.iter().any(|&node| node != leader);
+    if !has_replica_path {
+        keys.insert("replica".to_owned(), false.into());
+        keys.extend(follower_status_key(&follower_statuses(
+            seen.statuses,
+            false,
+        )));
+    }
+    Ok(Rule {
+        leader,
+        keys,
+        last_resort: None,
+        fields: Vec::new(),
+        hides_cut_off: !has_replica_path,
+    })
+}
+
+/// Returns the rule for a page whose status and body both show the leader. It needs both, so the writes
+/// stay with the leader if the followers later answer with status 200.
+fn by_status_and_claim<'a>(seen: &Observation<'a>, claim: &Claim<'a>, leader: usize) -> Rule<'a> {
+    let mut rule = Rule::with_own_page(seen.path, claim);
+    rule.leader = leader;
+    if !has_replica_path(seen, leader) {
+        let mut statuses = follower_statuses(seen.statuses, false);
+        statuses.insert(0, 200);
+        rule.keys.insert("replica".to_owned(), false.into());
+        rule.keys.extend(follower_status_key(&statuses));
+        rule.hides_cut_off = true;
+    }
+    rule
+}
+
+/// Returns the rule for a page whose body shows the leader.
+fn by_claim<'a>(
+    seen: &Observation<'a>,
+    claim: &Claim<'a>,
     current: &[&'a Field],
     all: &[&'a Field],
-    passing: &[usize],
-) -> Vec<Claim<'a>> {
-    let mut claims = Vec::from_iter(
-        current
-            .iter()
-            .filter_map(|field| claim_by_word(field, passing)),
-    );
-    claims.extend(
-        current
-            .iter()
-            .filter_map(|field| claim_by_flag(path, field)),
-    );
-    let mut own_names = all.to_vec();
-    own_names.retain(|field| is_own_name(field) && is_unique(field, passing));
-    for field in current.iter().filter(|field| is_leader_name(field)) {
-        claims.extend(own_names.iter().filter_map(|own| claim_by_name(field, own)));
+) -> Rule<'a> {
+    let (path, leader) = (seen.path, claim.nodes[0]);
+    let by_word = replicas::by_word(claim);
+    if by_word.is_none() && seen.statuses[leader] == 200 && has_replica_path(seen, leader) {
+        return Rule::with_own_page(path, claim);
     }
-    // What all nodes say is no role: they may all be "master" servers.
-    let is_common = |claim: &Claim<'_>| {
-        claim.nodes.len() > 1 && passing.iter().all(|node| claim.nodes.contains(node))
+    let condition = leader_condition(claim);
+    let test = by_word.or_else(|| replicas::by_named_leader(claim, &condition, current, all));
+    let mut rule = Rule::new(claim, toml! { path = path leader = condition });
+    match test {
+        Some(test) => {
+            rule.keys
+                .insert("replica".to_owned(), test.condition.into());
+            rule.last_resort = test.last_resort;
+            rule.fields.extend(test.further_field);
+        }
+        None => rule.hides_cut_off = true,
+    }
+    rule.keys.extend(follower_status_key(&[200]));
+    rule.add_names(claim);
+    rule
+}
+
+/// Returns true if a follower passes `/replica`. A server that shows one page at all paths does, too.
+fn has_replica_path(seen: &Observation<'_>, leader: usize) -> bool {
+    !seen.passes_any_path && seen.replicas.iter().any(|&node| node != leader)
+}
+
+impl<'a> Rule<'a> {
+    fn new(claim: &Claim<'a>, keys: Table) -> Self {
+        Self {
+            leader: claim.nodes[0],
+            keys,
+            last_resort: None,
+            fields: vec![claim.field],
+            hides_cut_off: false,
+        }
+    }
+
+    /// Returns the rule with which the leader needs status 200 and its claim, and a replica `/replica`.
+    fn with_own_page(path: &str, claim: &Claim<'a>) -> Self {
+        let mut leader = toml! { path = path };
+        leader.extend(leader_condition(claim));
+        let mut rule = Self::new(claim, toml! { leader = leader });
+        rule.add_names(claim);
+        rule
+    }
+
+    /// Tells the agent where the nodes name themselves and their leader.
+    fn add_names(&mut self, claim: &Claim<'a>) {
+        if let Kind::Name { own } = claim.kind {
+            self.fields.push(own);
+            let (named, own) = (claim.field.place.name(), own.place.name());
+            self.keys.extend(toml! { node = own leader_node = named });
+        }
+    }
+}
+
+fn leader_condition(claim: &Claim<'_>) -> Table {
+    let place = &claim.field.place;
+    let (key, value) = match claim.kind {
+        Kind::Word | Kind::Flag => {
+            return place.condition(claim.field.value(claim.nodes[0]).as_slice());
+        }
+        Kind::Name { own } => ("same_as", own.place.name()),
+        Kind::Address { has_port: true } => ("is", "own-address"),
+        Kind::Address { has_port: false } => ("is", "own-host"),
     };
-    claims.retain(|claim| !claim.nodes.is_empty() && !is_common(claim));
-    claims.sort_by_key(|claim| {
-        let value = claim.field.value(claim.nodes[0]).unwrap_or_default();
-        // Beside Raft's own word, "primary" may be a fixed label.
-        let may_be_label =
-            !claim.field.keys.contains("lead") && !value.to_lowercase().contains("lead");
-        // Unlike an ID, the address of the next leader may be written in two ways.
-        let is_address = claim.field.keys.contains("addr");
-        (may_be_label, is_address)
-    });
-    claims
-}
-
-fn claim_by_word<'a>(field: &'a Field, passing: &[usize]) -> Option<Claim<'a>> {
-    let is_role = |word: &str| {
-        [&FOLLOWER, &LEARNER, &OTHER_ROLE]
-            .iter()
-            .any(|role| role.contains(word))
-    };
-    let has_other_roles = !field.nodes_with(is_role).is_empty();
-    // Hosts can have the names "primary" and "replica".
-    let is_name = ["name", "host", "id"]
-        .iter()
-        .any(|end| field.keys.ends_with(end));
-    let has_roles = ROLE_KEY.contains(&field.keys) || has_other_roles && !is_name;
-    // A nested field that some nodes lack may describe a peer.
-    let is_at_top = field.is_json() && field.depth() == 1;
-    let is_own = is_at_top || passing.iter().all(|&node| field.value(node).is_some());
-    (has_roles && is_own).then(|| Claim {
-        field,
-        kind: Kind::Word,
-        nodes: field
-            .nodes_with(|word| LEADER.contains(word) || has_other_roles && ACTIVE.contains(word)),
-    })
-}
-
-fn claim_by_flag<'a>(path: &str, field: &'a Field) -> Option<Claim<'a>> {
-    let key = match field.place {
-        Place::Body => path.split('?').next()?,
-        _ => &field.keys,
-    };
-    let is_question = QUESTION_KEY.contains(key);
-    let is_true = |value: &str| TRUE.contains(value) || is_question && matches!(value, "1" | "1.0");
-    (is_question || FLAG_KEY.contains(key)).then(|| Claim {
-        field,
-        kind: Kind::Flag,
-        nodes: field.nodes_with(is_true),
-    })
-}
-
-fn claim_by_name<'a>(field: &'a Field, own: &'a Field) -> Option<Claim<'a>> {
-    let mut nodes = own.nodes_with(|_| true);
-    nodes.retain(|&node| field.value(node) == own.value(node));
-    let has_follower =
-        |&node: &usize| field.nodes_with(|name| Some(name) == own.value(node)).len() > 1;
-    let kind = Kind::Name { own };
-    nodes
-        .iter()
-        .any(has_follower)
-        .then_some(Claim { field, kind, nodes })
-}
-
-/// Returns true if the field seems to have the name of the leader.
-pub(super) fn is_leader_name(field: &Field) -> bool {
-    field.is_json() && LEADER_NAME_KEY.contains(&field.keys) && !VOTE_KEY.contains(&field.keys)
-}
-
-/// Returns true if the field seems to have the name of the node that answers.
-pub(super) fn is_own_name(field: &Field) -> bool {
-    let is_of_other_node = [&LEADER_NAME_KEY, &PEER_KEY, &VOTE_KEY]
-        .iter()
-        .any(|key| key.contains(&field.keys));
-    field.is_json() && OWN_NAME_KEY.contains(&field.keys) && !is_of_other_node
-}
-
-/// Returns true if each of these nodes has another value.
-fn is_unique(field: &Field, nodes: &[usize]) -> bool {
-    let values = BTreeSet::from_iter(nodes.iter().filter_map(|&node| field.value(node)));
-    values.len() == nodes.len()
+    let mut condition = place.selector();
+    condition.insert(key.to_owned(), value.into());
+    condition
 }
 
 /// Returns true if `node` says in this field that it does not lead.
@@ -228,18 +255,15 @@ fn denies(field: &Field, node: usize) -> bool {
     ROLE_KEY.contains(&field.keys) && DENIAL.contains(value) || is_flag && FALSE.contains(value)
 }
 
-fn replica_condition(field: &Field) -> Option<Table> {
-    let mut words = BTreeSet::from_iter(field.values.iter().flatten().map(String::as_str));
-    words.retain(|word| FOLLOWER.contains(word) || LEARNER.contains(word));
-    let has_follower = words.iter().any(|word| FOLLOWER.contains(word));
-    has_follower.then(|| field.place.condition(&Vec::from_iter(words)))
-}
-
 /// Returns the field with the current term. Any other term on a page is lower or equal.
 fn find_term<'a>(fields: &[&'a Field], leader: usize) -> Option<&'a Field> {
     let candidates = fields.iter().filter(|field| TERM_KEY.contains(&field.keys));
-    let terms =
-        candidates.filter_map(|&field| Some((field.value(leader)?.parse::<u64>().ok()?, field)));
+    let terms = candidates.filter_map(|&field| {
+        // Java's metrics write an integer as 7.0.
+        let text = field.value(leader)?;
+        let digits = text.strip_suffix(".0").filter(|_| !field.is_json());
+        Some((digits.unwrap_or(text).parse::<u64>().ok()?, field))
+    });
     let (_, field) =
         terms.min_by_key(|&(term, field)| (Reverse(term), !field.keys.contains("current")))?;
     Some(field)

@@ -36,7 +36,10 @@ pub(super) static ACTIVE: Words = words!("^{FILLER}active$");
 pub(super) static FOLLOWER: Words =
     words!("^{FILLER}(follower|following|replica|secondary|slave){FILLER}$");
 pub(super) static LEARNER: Words = words!("^{FILLER}(learner|nonvoter|observer){FILLER}$");
-/// The roles that may serve no reads.
+/// What some programs call their followers.
+pub(super) static STANDBY: Words =
+    words!("^{FILLER}(standby|passive|backup|(not|non){FILLER}leader){FILLER}$");
+/// The roles besides those of the leader, followers and learners.
 pub(super) static OTHER_ROLE: Words = words!(
     "^{FILLER}((pre)?candidate|standby|passive|backup|witness|(not|non){FILLER}leader){FILLER}$"
 );
@@ -54,6 +57,25 @@ pub(super) static FLAG_KEY: Words =
     words!("/(raft|cluster)?(leader|leading|leads|(has)?leadership|primary|master|isself)$");
 pub(super) static LEADER_NAME_KEY: Words =
     words!("/(current|raft|cluster|known)*(leader|lead|primary|master)(info|hint)?(/?({NAME}))*$");
+/// In a text, a key has no parts, so the name of the program may come first.
+pub(super) static LEADER_NAME_TEXT_KEY: Words =
+    words!("^/leader$|currentleader$|leader(id|name|node|host|addr|address)$");
+pub(super) static LEADER_ADDRESS_KEY: Words = words!(
+    "/(current|raft|cluster|known)*(leader|lead|primary|master)(info|hint)?(/?({NAME}|client|urls|port|0))*$"
+);
+/// A flag that is true on each node that knows a leader.
+pub(super) static HAS_LEADER_KEY: Words = words!("hasleader$|leaderknown$");
+pub(super) static CLUSTER_ID_KEY: Words = words!("cluster/?(id|uuid|name)$");
+/// A path whose status is meant to show the role.
+pub(super) static LEADER_PATH: Words = words!("lead|primary|master|writ|active");
+pub(super) static HEALTH_PATH: Words = words!("health|ready|readi|live|/ping|/ok$");
+/// What a node says while it cannot serve yet, as in `{"ready": false}`.
+pub(super) static NOT_READY: Words =
+    words!("loading|starting|initiali[sz]ing|recovering|notready|(ready|healthy)false");
+/// In a page that is all about the leader.
+pub(super) static ADDRESS_KEY: Words = words!("^(/?({NAME}|client|urls|port|0))+$");
+/// A metric or a label that describes other nodes.
+pub(super) static PEER_METRIC: Words = words!("peer|remote");
 pub(super) static OWN_NAME_KEY: Words =
     words!("/(self|me|my|own|local|this|current|whoami|{NAME})+$");
 pub(super) static TERM_KEY: Words = words!(
