@@ -1,5 +1,6 @@
 //! Raft programs that know nothing of `lb`. Each one gets its file from the `lb init` in its README.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -10,8 +11,8 @@ use anyhow::{Context as _, Result, ensure};
 use lb_tests::balancer::Balancer;
 use lb_tests::http::{self, Connection};
 use lb_tests::lab::{Lab, Spec, address};
-use lb_tests::wait::wait_for;
 use lb_tests::{binaries, privilege, privileged};
+use serde_json::Value as Json;
 
 use super::servers::{NodeFailure, Servers, directory_of};
 use super::systems::retry;
@@ -26,6 +27,8 @@ struct Program {
     /// Sends a request that only succeeds on the leader, and returns a text with that node's address.
     ask_leader: fn(SocketAddr) -> Result<String>,
     read_path: &'static str,
+    /// Returns true if this node has sent the answer to a read.
+    is_from: fn(&Json, usize) -> bool,
 }
 
 impl Program {
@@ -40,13 +43,17 @@ impl Program {
         let file = file.unwrap_or_else(|error| panic!("{error:#}\n{}", servers.logs()));
         let mut balancer = Balancer::with_configuration(&lab, &file).unwrap();
         balancer.start_process().unwrap();
+        // Waits until the writes reach one of the `nodes`, and the reads all the others.
         let expect_leader = |lost: Option<usize>| {
-            let successor = || {
-                let leader = lab.nat_client().enter(|| self.use_both_services());
-                leader.ok().filter(|&node| Some(node) != lost)
+            let nodes = BTreeSet::from_iter((1..=3).filter(|&node| Some(node) != lost));
+            let uses_nodes = || {
+                let (leader, mut readers) = lab.nat_client().enter(|| self.use_both_services())?;
+                let is_spread = readers.insert(leader) && readers == nodes;
+                ensure!(is_spread, "n{leader} leads, and {readers:?} are in use");
+                Ok(leader)
             };
-            wait_for(ELECTION_TIMEOUT, successor)
-                .unwrap_or_else(|| panic!("{file}\n{}", balancer.output()))
+            retry(ELECTION_TIMEOUT, uses_nodes)
+                .unwrap_or_else(|error| panic!("{error:#}\n{file}\n{}", balancer.output()))
         };
 
         let first = expect_leader(None);
@@ -80,19 +87,30 @@ impl Program {
         Ok(file)
     }
 
-    /// Returns the node behind the write service.
-    fn use_both_services(&self) -> Result<usize> {
+    /// Returns the node behind the write service, and those behind the read service.
+    fn use_both_services(&self) -> Result<(usize, BTreeSet<usize>)> {
         let mut leader = String::new();
         // A balancer that ignores the roles would reach a follower.
         for _ in 0..6 {
             leader = (self.ask_leader)((address::BALANCER, 5000).into())?;
         }
-        let read = http::get((address::BALANCER, 5001), self.read_path, REQUEST_TIMEOUT)?;
-        ensure!(read.status == 200);
-        (1..=3)
-            .find(|&id| leader.contains(&address::node(id).to_string()))
-            .context("no node")
+        let leader = (1..=3).find(|&id| names(&leader, id)).context("no node")?;
+        let mut readers = BTreeSet::new();
+        for _ in 0..20 {
+            let read = http::get((address::BALANCER, 5001), self.read_path, REQUEST_TIMEOUT)?;
+            ensure!(read.status == 200);
+            readers.extend((1..=3).find(|&id| (self.is_from)(&read.json(), id)));
+        }
+        Ok((leader, readers))
     }
+}
+
+fn names(text: &impl ToString, node: usize) -> bool {
+    text.to_string().contains(&address::node(node).to_string())
+}
+
+fn is_from_counter(answer: &Json, node: usize) -> bool {
+    names(&answer["node"], node)
 }
 
 fn increment(service: SocketAddr) -> Result<String> {
@@ -109,12 +127,19 @@ fn pysyncobj_is_followed_through_a_partition_and_a_crash() {
         build: |_| Ok(()),
         ask_leader: increment,
         read_path: "/counter",
+        is_from: is_from_counter,
     };
     program.expect_failovers();
 }
 
 mod raft_programs {
+    use std::os::unix::fs::symlink;
+
+    use serde_json::json;
+
     use super::*;
+
+    const EZRAFT_PROGRAMS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/ezraft/bin");
 
     fn build_counter(directory: &Path) -> Result<()> {
         let mut go = Command::new("go");
@@ -136,6 +161,7 @@ mod raft_programs {
             build: build_counter,
             ask_leader: increment,
             read_path: "/counter",
+            is_from: is_from_counter,
         };
         program.expect_failovers();
     }
@@ -155,6 +181,40 @@ mod raft_programs {
             build: |_| Ok(()),
             ask_leader: ask_master,
             read_path: "/cluster/status",
+            is_from: |status, node| !names(&status["Peers"], node),
+        };
+        program.expect_failovers();
+    }
+
+    /// Returns the address of the node that has sent these metrics of openraft.
+    fn sender_of(metrics: &Json) -> &Json {
+        &metrics["membership_config"]["membership"]["nodes"][metrics["id"].to_string()]
+    }
+
+    /// Followers forward a write, so only the metrics show which node has got it.
+    fn write_to_store(service: SocketAddr) -> Result<String> {
+        let mut connection = Connection::open(service, REQUEST_TIMEOUT)?;
+        let write = json!({ "Set": { "key": "a", "value": "1" } });
+        ensure!(
+            connection
+                .request("POST", "/api/write", Some(&write))?
+                .status
+                == 200
+        );
+        let metrics = connection.request("GET", "/api/metrics", None)?.json();
+        ensure!(metrics["state"] == "Leader");
+        Ok(sender_of(&metrics).to_string())
+    }
+
+    #[test]
+    fn openraft_is_followed_through_a_partition_and_a_crash() {
+        let program = Program {
+            example: "ezraft",
+            requirements: &[EZRAFT_PROGRAMS],
+            build: |directory| Ok(symlink(EZRAFT_PROGRAMS, directory.join("bin"))?),
+            ask_leader: write_to_store,
+            read_path: "/api/metrics",
+            is_from: |metrics, node| names(sender_of(metrics), node),
         };
         program.expect_failovers();
     }
