@@ -69,6 +69,8 @@ const PROCEDURES: &[(&str, &[System], Files, &str)] = &[
     ("crash without Sentinels", &[Redis], Only("no-sentinels"), "2 Crash 0, FAILOVER, 10 Start 0"),
     ("crash with only /primary", &[Raft], Only("only-primary"), "2 Crash 0, FAILOVER, 10 Start 0"),
     ("partition with only /primary", &[Raft], Only("only-primary"), "2 Isolate 0, FAILOVER"),
+    ("crash with reads at the followers", &[Raft], Only("only-primary follower-reads"), "2 Crash 0, FAILOVER, 10 Start 0"),
+    ("partition with reads at the followers", &[Raft], Only("only-primary follower-reads"), "2 Isolate 0, FAILOVER"),
     ("spike of lag", TIMELINES, Only(""), "2 Lag 0"),
     ("spike of lag with a login", &[Patroni], Only("login"), "2 Lag 0"),
     ("all servers start together", ALL, Usual, "2 StopAll 0, 10 StartAll 0, FAILOVER"),

@@ -150,6 +150,8 @@ words! {
         Backups = "backups",
         /// A Raft service has no `/replica`.
         OnlyPrimary = "only-primary",
+        /// The file has `role.follower_status`, as `lb init` writes it for such a service.
+        FollowerReads = "follower-reads",
         /// Redis is promoted by hand.
         NoSentinels = "no-sentinels",
         /// The file has a login for the sessions of Patroni.

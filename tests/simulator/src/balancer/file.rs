@@ -63,6 +63,9 @@ pub fn text(scenario: &Scenario, servers: &Servers, hosts: &[Host], edition: usi
     if scenario.has(Feature::Login) {
         text += "sessions.login.user = 'lb'\n";
     }
+    if scenario.has(Feature::FollowerReads) {
+        text += "role.follower_status = 503\n";
+    }
     let built_in = lb_config::System::find(system.word()).expect("it is built in");
     if let Some(search) = built_in
         .init

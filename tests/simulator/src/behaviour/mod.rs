@@ -17,11 +17,12 @@ use crate::{incidents, seconds, world};
 const OBSERVATION: Duration = seconds(90);
 
 /// The title, the system, and its features.
-const SETUPS: [(&str, System, &str); 11] = [
+const SETUPS: [(&str, System, &str); 12] = [
     ("raft-node", System::RaftNode, ""),
     ("etcd", System::Etcd, ""),
     ("Raft", System::Raft, ""),
     ("Raft with only `/primary`", System::Raft, "only-primary"),
+    ("Raft with `follower_status`", System::Raft, "only-primary follower-reads"),
     ("Patroni", System::Patroni, "login"),
     ("Patroni without a login", System::Patroni, ""),
     ("Redis", System::Redis, ""),

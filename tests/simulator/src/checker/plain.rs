@@ -88,6 +88,7 @@ fn passes(servers: &Servers, view: &View, service: Service, host: Host) -> bool 
     let is_linked = word.upstream.is_some() || servers.system != System::Redis;
     let has_role = match service {
         Service::Write => word.is_writable,
+        Service::Read if servers.has_follower_reads => !word.is_writable,
         Service::Read if word.lacks_replica_path => false,
         Service::Read => {
             word.role == Role::Replica && is_linked && !word.is_lagging && !word.is_paused

@@ -138,6 +138,8 @@ pub(crate) struct Servers {
     pub(crate) was_restored: bool,
     /// True if a server tells the balancers which sessions are idle.
     pub(crate) lists_sessions: bool,
+    /// True if the balancers send reads to each node that does not claim to lead.
+    pub(crate) has_follower_reads: bool,
     lacks_replica_path: bool,
     lacks_sentinels: bool,
 }
@@ -152,6 +154,7 @@ impl Servers {
             wanted: 0,
             was_restored: false,
             lists_sessions: system.lists_sessions(),
+            has_follower_reads: false,
             lacks_replica_path: false,
             lacks_sentinels: false,
         };
@@ -162,6 +165,7 @@ impl Servers {
     pub(crate) fn of(scenario: &Scenario) -> Self {
         let mut servers = Self::new(scenario.system);
         servers.lists_sessions |= scenario.has(Feature::Login);
+        servers.has_follower_reads = scenario.has(Feature::FollowerReads);
         servers.lacks_replica_path = scenario.has(Feature::OnlyPrimary);
         servers.lacks_sentinels = scenario.has(Feature::NoSentinels);
         servers
