@@ -184,6 +184,7 @@ pub fn lb_closed_port(context: TcContext) -> i32 {
 
 /// Steers connections of IPv4 sockets in `connect()`.
 #[cgroup_sock_addr(connect4)]
+#[inline(always)]
 pub fn lb_connect4(context: SockAddrContext) -> i32 {
     socket::connect4(&context)
 }
@@ -191,6 +192,7 @@ pub fn lb_connect4(context: SockAddrContext) -> i32 {
 /// Steers connections of IPv6 sockets in `connect()`. Their destination may be an IPv4-mapped
 /// address.
 #[cgroup_sock_addr(connect6)]
+#[inline(always)]
 pub fn lb_connect6(context: SockAddrContext) -> i32 {
     socket::connect6(&context)
 }

@@ -105,8 +105,9 @@ fn prepare<F: SocketAddress>(
     !(prefers_proxy(service) && proxy::divert::<F>(context, cookie, key, false))
 }
 
-/// Steers a TCP connection if it is for a service.
-#[inline(always)]
+/// Steers a TCP connection if it is for a service. Its large stack frame must not be above that of
+/// [`release_earlier`].
+#[inline(never)]
 fn steer_connect<F: SocketAddress>(context: &SockAddrContext) -> i32 {
     let sock_addr: *mut bpf_sock_addr = context.sock_addr;
     let (vip, port) = (F::address(sock_addr), address::port(sock_addr));
