@@ -71,6 +71,78 @@ fn tc_on_a_bond_with_a_vlan() {
     check(lab, Hook::Tc, "card0");
 }
 
+/// `802.3ad` needs a switch with LACP. Its ports share one address, like those of `balance-xor`.
+const BOND_MODES: [&str; 5] = [
+    "active-backup",
+    "active-backup fail_over_mac active",
+    "balance-xor",
+    "balance-tlb",
+    "balance-alb",
+];
+
+#[test]
+#[ignore = "takes the machine's cards; `drivers` starts a virtual machine for it"]
+fn tc_on_the_usual_bonds() {
+    let lab = lab_with_cards();
+    ip(lab.switch(), "link set wire master br0 up");
+    add_bond(&lab, BOND_MODES[0]);
+    let builder = Site::builder().lab(lab).hook(Hook::Tc).leader_serves(echo);
+    let mut site = builder.start_with(|configuration| {
+        configuration.check = PATIENT_CHECK.to_owned();
+    });
+    for mode in BOND_MODES {
+        println!("step: {mode}");
+        if mode != BOND_MODES[0] {
+            site.balancer.terminate().unwrap();
+            ip(site.lab.balancer(), &format!("link del {NIC}"));
+            add_bond(&site.lab, mode);
+            for host in site.lab.nodes().iter().chain([site.client()]) {
+                ip(host, &format!("neighbour flush dev {NIC}"));
+            }
+            site.balancer.start_process().unwrap();
+            site.wait_for_all_targets();
+        }
+        assert!(
+            wait_until(WAIT_TIMEOUT, || site.connect().is_ok()),
+            "{mode}"
+        );
+        let mut session = site.connect().unwrap();
+        if mode == "balance-alb" {
+            // The bond tells this address to some of its neighbours.
+            let (vip, mac) = (address::VIP, link(&site, "card1")["address"].clone());
+            let mac = mac.as_str().unwrap();
+            ip(
+                site.client(),
+                &format!("neighbour replace {vip} lladdr {mac} dev {NIC}"),
+            );
+            site.connect().unwrap().ping().unwrap();
+        } else if mode.starts_with("active-backup") {
+            ip(
+                site.lab.balancer(),
+                &format!("link set {NIC} type bond active_slave card1"),
+            );
+        }
+        assert_eq!(session.ping(), Ok(()), "{mode}");
+        let outcome = bulk::echo(site.client(), site.family().write(), 100_000, 1);
+        assert!(outcome.is_ok(), "{mode}: {outcome:?}");
+        assert_eq!(site.balancer.status().unwrap().proxied, 0, "{mode}");
+    }
+    assert!(!site.balancer.output().contains("does not reach"));
+}
+
+fn add_bond(lab: &Lab, mode: &str) {
+    let host = lab.balancer();
+    ip(
+        host,
+        &format!("link add {NIC} type bond miimon 100 mode {mode}"),
+    );
+    for card in ["card0", "card1"] {
+        ip(host, &format!("link set {card} down"));
+        ip(host, &format!("link set {card} master {NIC}"));
+    }
+    bring_up(lab);
+}
+
 #[test]
 #[ignore = "takes the machine's cards; `drivers` starts a virtual machine for it"]
 fn lro() {
@@ -115,15 +187,19 @@ fn lro() {
     assert_eq!(carrier_changes(&site, NIC), changes);
 }
 
-/// Returns how often the link of a card has come or gone.
-fn carrier_changes(site: &Site, card: &str) -> u64 {
+/// Returns what `ip link` says about a card.
+fn link(site: &Site, card: &str) -> Value {
     let host = site.lab.balancer().name();
     let mut show = std::process::Command::new("ip");
     show.args(["-n", host, "-j", "-s", "-s", "link", "show", card]);
-    let links: Value = serde_json::from_slice(&show.output().unwrap().stdout).unwrap();
-    links[0]["stats64"]["tx"]["carrier_changes"]
-        .as_u64()
-        .unwrap()
+    let mut links: Value = serde_json::from_slice(&show.output().unwrap().stdout).unwrap();
+    links[0].take()
+}
+
+/// Returns how often the link of a card has come or gone.
+fn carrier_changes(site: &Site, card: &str) -> u64 {
+    let changes = &link(site, card)["stats64"]["tx"]["carrier_changes"];
+    changes.as_u64().unwrap()
 }
 
 fn bring_up(lab: &Lab) {

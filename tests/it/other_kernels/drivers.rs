@@ -46,6 +46,11 @@ fn native_xdp_on_virtio() {
 }
 
 #[test]
+fn tc_on_the_usual_bonds() {
+    run(&["igb", "igb"], "tc_on_the_usual_bonds");
+}
+
+#[test]
 fn tc_on_a_bond_with_a_vlan() {
     run(&["igb", "virtio-net-pci"], "tc_on_a_bond_with_a_vlan");
 }

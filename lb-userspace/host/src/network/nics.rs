@@ -40,6 +40,8 @@ pub struct Nic {
     pub is_ethernet: bool,
     /// True for a macvlan, such as the interface with the virtual MAC address of VRRP.
     pub is_macvlan: bool,
+    /// True for a bond.
+    pub is_bond: bool,
     /// The Ethernet address, or zeros.
     pub mac: Mac,
     /// The MTU in bytes.
@@ -188,6 +190,7 @@ fn parse_link(link: LinkMessage) -> (Nic, Option<u32>) {
             LinkAttribute::LinkInfo(infos) => {
                 is_stacked = infos.iter().any(shares_frames);
                 nic.is_macvlan = infos.contains(&LinkInfo::Kind(InfoKind::MacVlan));
+                nic.is_bond = infos.contains(&LinkInfo::Kind(InfoKind::Bond));
             }
             // The parent is in another namespace, where NICs have their own indexes.
             LinkAttribute::LinkNetNsId(_) => is_foreign = true,

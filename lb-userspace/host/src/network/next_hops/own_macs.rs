@@ -12,7 +12,7 @@ use crate::network::nics::Nics;
 /// The Ethernet addresses of this host.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HostMacs {
-    /// Those of the interfaces of lb, and of all interfaces with an IP address.
+    /// Those of the interfaces of lb, of all interfaces with an IP address, and of the ports of bonds.
     ///
     /// An interface with an IP address may be a bridge or bond above our NIC, or an interface with
     /// the virtual MAC address of VRRP. Link-local addresses do not count: on the standby, the VRRP
@@ -26,8 +26,12 @@ pub(super) async fn read_own_macs(
     handle: &Handle,
     interfaces: &[Interface],
 ) -> Result<HostMacs, rtnetlink::Error> {
+    Ok(find_own_macs(&Nics::request(handle).await?, interfaces))
+}
+
+fn find_own_macs(nics: &Nics, interfaces: &[Interface]) -> HostMacs {
     let mut macs = HostMacs::default();
-    for (index, nic) in Nics::request(handle).await?.0 {
+    for (&index, nic) in &nics.0 {
         let is_attached = interfaces.iter().any(|interface| interface.index == index);
         let has_address = nic.addresses.iter().any(|net| is_routable(net.addr()));
         let has_mac = nic.is_ethernet || nic.is_loopback;
@@ -37,6 +41,33 @@ pub(super) async fn read_own_macs(
         if nic.is_macvlan {
             macs.macvlans.insert(nic.mac);
         }
+        // `balance-alb` tells some neighbours the address of another port, and with `fail_over_mac`,
+        // the bond takes it over. The ports of a bridge receive nothing at their own addresses.
+        if nic.is_bond {
+            let ports = nic.lower.iter().filter_map(|port| nics.0.get(port));
+            macs.own.extend(ports.map(|port| port.mac));
+        }
     }
-    Ok(macs)
+    macs
+}
+
+#[test]
+fn the_ports_of_a_bond_count_but_not_those_of_a_bridge() {
+    use crate::network::nics::Nic;
+    let mac = |number| Mac::from([2, 0, 0, 0, 0, number]);
+    let port = |number| Nic {
+        is_ethernet: true,
+        mac: mac(number),
+        ..Nic::default()
+    };
+    for (is_bond, expected) in [(true, vec![mac(1), mac(2)]), (false, vec![mac(1)])] {
+        let controller = Nic {
+            is_bond,
+            lower: vec![1, 2],
+            addresses: vec!["10.0.0.5/24".parse().unwrap()],
+            ..port(1)
+        };
+        let nics = Nics([(1, port(1)), (2, port(2)), (3, controller)].into());
+        assert_eq!(Vec::from_iter(find_own_macs(&nics, &[]).own), expected);
+    }
 }
