@@ -54,7 +54,12 @@ struct Successors {
 
 pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
     let Connection { socket, json } = &arguments.connection;
-    let prepared = prepare(socket, arguments.timeout);
+    let status: Result<Status, Failure> =
+        client::fetch(socket, path::STATUS).map_err(Failure::from);
+    if status.as_ref().is_ok_and(is_standby) {
+        return report_standby(*json, out);
+    }
+    let prepared = status.and_then(|status| prepare(socket, &status, arguments.timeout));
     let (peers, warnings) = match &prepared {
         Ok(Successors {
             peers, warnings, ..
@@ -95,6 +100,26 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
     prepared.map(|_| ())
 }
 
+/// Returns true if the balancer gets no clients, because it does not have the VIP. A pause would stop
+/// them if the VIP came here next.
+fn is_standby(status: &Status) -> bool {
+    let standing = status.standing.as_ref();
+    standing.is_some_and(|standing| standing.has_moving_vip && !standing.fitness.has_vip)
+}
+
+fn report_standby(json: bool, out: &mut dyn Write) -> Result<(), Failure> {
+    if json {
+        let answer = json!({ "handed_over": true, "peer": null, "connections": 0, "reason": null });
+        print_json(&answer, out)?;
+    } else {
+        writeln!(
+            out,
+            "this balancer does not have the VIP, so there is nothing to hand over"
+        )?;
+    }
+    Ok(())
+}
+
 /// Returns the reason of a failure without the name of the command.
 fn reason(failure: &Failure) -> String {
     match failure {
@@ -105,16 +130,15 @@ fn reason(failure: &Failure) -> String {
 
 /// Pauses the kernel path until the other balancers have all connections. If this fails, all
 /// services that were paused here resume.
-fn prepare(socket: &Path, timeout: Duration) -> Result<Successors, Failure> {
-    let status: Status = client::fetch(socket, path::STATUS)?;
-    let before = Successors::find(&status)?;
+fn prepare(socket: &Path, status: &Status, timeout: Duration) -> Result<Successors, Failure> {
+    let before = Successors::find(status)?;
     before.check_survival()?;
     let mut paused = Vec::new();
-    let mut prepared = pause_services(socket, &status, timeout, &mut paused)
+    let mut prepared = pause_services(socket, status, timeout, &mut paused)
         .and_then(|()| wait_until_replicated(socket));
     if let Ok(successors) = &mut prepared {
-        successors.warnings.extend(before.lost_pauses(&status));
-        successors.warnings.extend(proxy_warning(&status));
+        successors.warnings.extend(before.lost_pauses(status));
+        successors.warnings.extend(proxy_warning(status));
     } else {
         let local = status.standing.is_some();
         for service in paused {

@@ -16,6 +16,17 @@ use crate::fixture::{WAIT_TIMEOUT, ip};
 const FAMILY: Family = Family::V4;
 
 #[test]
+fn a_handover_on_a_standby_pauses_nothing() {
+    privileged!();
+    let mut hosts = Hosts::start(Hook::Tc, FAMILY, "nat");
+    hosts.move_vip(0);
+    let said = hosts.balancers[1].lb(&["handover", "--timeout", "1h"]);
+    assert!(said.unwrap().contains("nothing to hand over"));
+    hosts.move_vip(1);
+    Session::open(hosts.lab.client(), FAMILY.write()).assert_works();
+}
+
+#[test]
 fn a_session_survives_if_the_agent_learns_its_virtual_mac_address_late() {
     privileged!(Macvlan);
     const VIRTUAL_MAC: &str = "00:00:5e:00:01:64";
