@@ -205,7 +205,10 @@ fn print_features(features: &Features, out: &mut dyn Write) -> io::Result<()> {
             None => writeln!(out, "  {name}: unknown: {reason}")?,
         }
     }
-    Ok(())
+    writeln!(
+        out,
+        "  This only tries the kernel, and sends no packet. `lb status` says if the kernel path does not reach a server."
+    )
 }
 
 /// Returns a warning if the agent cannot reset the connections of containers. `status` is that of the
