@@ -20,6 +20,7 @@ mod maps;
 mod packet;
 mod pipeline;
 mod policy;
+mod probe;
 mod reap;
 mod replicate;
 mod report;
@@ -64,6 +65,18 @@ pub fn lb_reap_v4(context: XdpContext) -> u32 {
 #[xdp]
 pub fn lb_reap_v6(context: XdpContext) -> u32 {
     reap::reap::<Ipv6>(&context)
+}
+
+/// Reserves an IPv4 source port for the agent's path check.
+#[xdp]
+pub fn lb_reserve_v4(context: XdpContext) -> u32 {
+    probe::reserve::<Ipv4>(&context)
+}
+
+/// Reserves an IPv6 source port for the agent's path check.
+#[xdp]
+pub fn lb_reserve_v6(context: XdpContext) -> u32 {
+    probe::reserve::<Ipv6>(&context)
 }
 
 /// Adds IPv4 connections of another balancer to FLOWS, for the agent.

@@ -26,21 +26,28 @@ pub fn reap<A: AddressFamily>(list: &XdpContext) -> u32 {
     const { assert!(size_of::<A::KeyWords>() == size_of::<Candidate<A>>()) };
     let mut reaped = 0;
     for index in 0..CANDIDATES_MAX {
-        let Some(candidate) = list.at::<A::KeyWords>(index * size_of::<A::KeyWords>()) else {
+        let Some(candidate) = read_words::<A>(list, index) else {
             break;
         };
-        // The list is only guaranteed to begin at an even address. `read_unaligned` would need
-        // twice as much stack.
-        let mut words = MaybeUninit::<A::KeyWords>::uninit();
-        let (from, to) = (candidate.cast::<u64>(), words.as_mut_ptr().cast::<u64>());
-        for word in 0..size_of::<A::KeyWords>() / size_of::<u64>() {
-            // SAFETY: `at` has checked the range, and both values have this word.
-            unsafe { kernel::copy_unaligned(from.add(word), to.add(word)) };
-        }
-        // SAFETY: all words were written.
-        reaped += A::reap_one(unsafe { words.assume_init() });
+        reaped += A::reap_one(candidate);
     }
     reaped
+}
+
+/// Returns the element at `index` of a list whose elements are as long as the words of a key.
+#[inline(always)]
+pub fn read_words<A: AddressFamily>(list: &XdpContext, index: usize) -> Option<A::KeyWords> {
+    let element = list.at::<A::KeyWords>(index * size_of::<A::KeyWords>())?;
+    // The list is only guaranteed to begin at an even address. `read_unaligned` would need
+    // twice as much stack.
+    let mut words = MaybeUninit::<A::KeyWords>::uninit();
+    let (from, to) = (element.cast::<u64>(), words.as_mut_ptr().cast::<u64>());
+    for word in 0..size_of::<A::KeyWords>() / size_of::<u64>() {
+        // SAFETY: `at` has checked the range, and both values have this word.
+        unsafe { kernel::copy_unaligned(from.add(word), to.add(word)) };
+    }
+    // SAFETY: all words were written.
+    Some(unsafe { words.assume_init() })
 }
 
 /// Removes one connection. Returns 1, or 0 if it stays.

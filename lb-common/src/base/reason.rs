@@ -165,6 +165,8 @@ reasons! {
     Firewall = Drop, "firewall";
     /// Packet of a connection that lb closes at a quiet moment, such as the ACK of its FIN.
     QuietClose = Drop, "quiet_close";
+    /// SYN+ACK with which a server answers the path check.
+    Probe = Drop, "probe";
 }
 
 impl Reason {

@@ -1,5 +1,5 @@
 //! Segments that the balancer creates: a RST that answers a segment (RFC 9293, 3.5.2), an ACK
-//! that asks for a sequence number, and a SYN for the dry run.
+//! that asks for a sequence number, and a SYN for the dry run or the path check.
 
 use crate::tables::flow::FlowKey;
 use crate::wire::addr::Address;
@@ -42,6 +42,27 @@ pub fn ack_probe<A: Address>(key: &FlowKey<A>, sequence: u32) -> Headers<A::Head
 /// Returns the SYN with which a client opens a connection.
 pub fn syn<A: Address>(key: &FlowKey<A>) -> Headers<A::Header> {
     segment::<A>(key, 0, 0, Flags::SYN)
+}
+
+/// Returns the SYN of the path check, and the option that must follow it. It has a window and an MSS
+/// like a client's SYN, because firewalls drop a SYN without them as a scan.
+pub fn probe_syn<A: Address>(
+    key: &FlowKey<A>,
+    sequence: u32,
+    mss: u16,
+) -> (Headers<A::Header>, [u8; 4]) {
+    const LINUX_WINDOW: u16 = 64_240;
+    const LENGTH: u16 = TCP_LENGTH + 4;
+    let [high, low] = mss.to_be_bytes();
+    let option = [2, 4, high, low];
+    let mut tcp = segment(key, sequence, 0, Flags::SYN).tcp;
+    tcp.data_offset = TcpHeader::PLAIN + (1 << 4);
+    tcp.window = LINUX_WINDOW.to_be();
+    tcp.checksum = 0;
+    let sum = tcp::pseudo_sum(key.source, key.destination, LENGTH).add(tcp.sum());
+    tcp.checksum = sum.add_u32(u32::from_ne_bytes(option)).checksum();
+    let network = A::Header::new(key.source, key.destination, TCP, LENGTH);
+    (Headers { network, tcp }, option)
 }
 
 /// Returns a segment without payload and with complete checksums.

@@ -182,7 +182,7 @@ pub fn remove_connection<A: Address, T: Tables<A>>(
 }
 
 /// Removes an idle connection for the agent. `key` is the key of either flow. If the key is not in
-/// FLOWS, removes the half-open flow with this key from PENDING. Returns false if neither table has
+/// FLOWS, or PENDING only reserves it, removes the half-open flow with this key. Returns false if neither table has
 /// the key, or if a packet has passed after `idle_since`, in either direction.
 #[inline(always)]
 pub fn remove_if_idle<A: Address, T: Tables<A>>(
@@ -190,7 +190,11 @@ pub fn remove_if_idle<A: Address, T: Tables<A>>(
     key: &FlowKey<A>,
     idle_since: Tick,
 ) -> bool {
-    if tables.flow(key).is_none() {
+    // Another balancer may have given the reserved port to a connection, which must stay.
+    let is_reserved = tables
+        .half_open(key)
+        .is_some_and(|flow| flow.is_abandoned());
+    if is_reserved || tables.flow(key).is_none() {
         return remove_idle_handshake(tables, key, idle_since);
     }
     remove_idle_connection(tables, key, idle_since, |flow| {

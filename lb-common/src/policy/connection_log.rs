@@ -110,6 +110,7 @@ pub fn log_verdict<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext
         | Reason::Relayed
         | Reason::NotDelivered
         | Reason::QuietClose
+        | Reason::Probe
         | Reason::Options
         | Reason::Fragment
         | Reason::NotTcp

@@ -7,7 +7,7 @@
 //! and `connection_log` reports them to the agent. `replicate` adds the connections that other
 //! balancers forward. `delivery` and `relay` pass packets between balancers. `quiet` is for
 //! connections that are closed between two requests. `firewall` comes before all of them, and lets
-//! the host judge a SYN.
+//! the host judge a SYN. `probe` serves the path check.
 
 pub mod admit;
 pub mod choose;
@@ -24,6 +24,7 @@ mod header_guard;
 pub mod icmp;
 pub mod mtu;
 pub mod multipath;
+pub mod probe;
 pub mod quiet;
 pub mod reclaim;
 pub mod relay;

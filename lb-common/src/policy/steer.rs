@@ -91,6 +91,7 @@ macro_rules! policy_steps {
             admit::try_next_server(attempt) -> bool;
             admit::open(attempt) -> bool;
             reclaim::reclaim(attempt) -> bool;
+            probe::record_probe_answer() -> bool;
             context::prepare_rewrite() -> u32;
             fragment::check_fragment() -> bool;
             mtu::clamp_mss() -> bool;
@@ -243,7 +244,12 @@ fn opens_connection(steps: &mut impl PolicySteps, is_tagged: bool) -> bool {
         AdmitResult::TargetFull => {
             any_attempt(TARGET_ATTEMPTS, |attempt| steps.try_next_server(attempt))
         }
-        AdmitResult::Decided | AdmitResult::Postponed => false,
+        AdmitResult::Decided | AdmitResult::Postponed => {
+            if !steps.is_from_queue() && steps.flags().is_syn_with_ack() {
+                steps.record_probe_answer();
+            }
+            false
+        }
     }
 }
 

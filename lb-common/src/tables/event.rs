@@ -117,6 +117,7 @@ impl Reason {
             | Self::Relayed
             | Self::NotDelivered
             | Self::QuietClose
+            | Self::Probe
             | Self::SynLost
             | Self::StrayReset => None,
         }

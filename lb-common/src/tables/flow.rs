@@ -408,7 +408,8 @@ pub struct HalfOpenFlow<A> {
     pub flow: Flow<A>,
     /// In a reply flow, this is the sequence number of the server's SYN+ACK in host order, which
     /// the client must acknowledge. In a forward flow, it stores the servers that the connection
-    /// has already tried, as [`PackedServers`](crate::tables::tried::PackedServers).
+    /// has already tried, as [`PackedServers`](crate::tables::tried::PackedServers). For a probe, it
+    /// is the number that the server must acknowledge.
     pub server_sequence: u32,
     /// Arrival time of the SYN, in microseconds since the host started. Wraps after 71 minutes.
     /// It is 0 if neither the algorithm nor the connection log needs it.
@@ -442,5 +443,11 @@ impl<A: Address> HalfOpenFlow<A> {
     #[inline(always)]
     pub fn is_abandoned(&self) -> bool {
         self.flow.direction() == Direction::Reply && self.progress.contains(Progress::ABANDONED)
+    }
+
+    /// Returns true if this flow reserves the source port of a [probe](crate::policy::probe).
+    #[inline(always)]
+    pub fn is_probe(&self) -> bool {
+        self.is_abandoned() && self.flow.target() == TargetId::NONE
     }
 }

@@ -13,6 +13,7 @@ use crate::tables::limit::{Affinity, SourceState};
 use crate::tables::link::LinkMtu;
 use crate::tables::log::{ConnectionRecord, EndedConnection, LogCounters, LogSampling};
 use crate::tables::peers::{NextPeer, Tag};
+use crate::tables::probe::Reservation;
 use crate::tables::proxy::{Host, Origin, ProxyRequest};
 use crate::tables::queue::{AdmissionTarget, QueuedFrame, RecentSyns, WaitingUntil};
 use crate::tables::reap_list::Candidate;
@@ -75,6 +76,7 @@ assert_layouts!(FlowKey, 12, 36, A, A, u16, u16);
 assert_layouts!(Flow, 36, 48, A, u16, u16, u32, u32, Hop, u16, u16);
 assert_layouts!(HalfOpenFlow, 48, 60, (Flow<A>), u32, u32, u32);
 assert_layouts!(Candidate, 16, 40, (FlowKey<A>), u32);
+assert_layouts!(Reservation, 16, 40, (FlowKey<A>), u32);
 assert_layouts!(
     ReplicatedConnection,
     84,

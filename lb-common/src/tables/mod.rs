@@ -21,6 +21,7 @@ pub mod log;
 pub mod packed;
 pub mod peers;
 pub mod pending_header;
+pub mod probe;
 pub mod proxy;
 pub mod queue;
 pub mod reap_list;

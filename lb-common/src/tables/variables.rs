@@ -11,7 +11,7 @@ use crate::tables::log::LogSampling;
 use crate::tables::peers::SENDERS_CAPACITY;
 use crate::tables::queue::{AdmissionTarget, ReservedIndex, WaitingUntil};
 use crate::tables::service::ServiceId;
-use crate::tables::target::Hop;
+use crate::tables::target::{Hop, TargetId};
 use crate::tables::timeouts::Timeouts;
 
 /// An element of VARIABLES. A shorter value is at its start.
@@ -21,11 +21,13 @@ pub type Element = [u64; 2];
 pub struct Variable<T>(u32, PhantomData<T>);
 
 const MAC_CACHE_CAPACITY: u32 = 256;
+const WATCHES_CAPACITY: u32 = 256;
 
 const MAC_CACHE: u32 = 3;
 const WAITING: u32 = MAC_CACHE + MAC_CACHE_CAPACITY;
 const SENDERS: u32 = WAITING + ServiceId::CAPACITY;
-const RESERVED: u32 = SENDERS + SENDERS_CAPACITY;
+const WATCHES: u32 = SENDERS + SENDERS_CAPACITY;
+const RESERVED: u32 = WATCHES + WATCHES_CAPACITY;
 
 /// The size of the map.
 pub const CAPACITY: u32 = RESERVED;
@@ -57,6 +59,13 @@ pub const fn waiting(id: ServiceId) -> Variable<WaitingUntil> {
 #[inline(always)]
 pub const fn sender(index: u32) -> Variable<Hop> {
     Variable::at(SENDERS + index % SENDERS_CAPACITY)
+}
+
+/// Returns where the path check [waits for a handshake](super::probe::awaits_handshake) with a target.
+/// Few targets are watched at a time, so they share the elements.
+#[inline(always)]
+pub const fn handshake_watch(id: TargetId) -> Variable<u32> {
+    Variable::at(WATCHES + id.0 % WATCHES_CAPACITY)
 }
 
 /// Returns a number of admitted connections that are not counted yet.
@@ -134,6 +143,7 @@ mod tests {
             .chain((0..256).map(|byte| cached_mac(byte << 40).0))
             .chain((0..ServiceId::CAPACITY).map(|id| waiting(ServiceId(id as u16)).0))
             .chain((0..SENDERS_CAPACITY).map(|index| sender(index).0))
+            .chain((0..WATCHES_CAPACITY).map(|id| handshake_watch(TargetId(id)).0))
             .chain((0..ReservedIndex::CAPACITY).map(|index| reserved(ReservedIndex(index)).0));
         assert!(indexes.eq(0..ADMISSION_CAPACITY));
     }

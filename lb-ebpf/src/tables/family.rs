@@ -15,7 +15,7 @@ use crate::features::{self, FeatureSet};
 use crate::flows::{Flows, HalfOpenFlows, Table};
 use crate::global::{from_words, global, global_with_key};
 use crate::maps::{FamilyMaps, IPV4, IPV6};
-use crate::{reap, replicate, report};
+use crate::{probe, reap, replicate, report};
 
 /// An address family, with its maps and those global functions that are not in [`Table`].
 pub trait AddressFamily: Address {
@@ -49,6 +49,8 @@ pub trait AddressFamily: Address {
     /// Removes a [`Candidate`](lb_common::tables::reap_list::Candidate), which has as many words as
     /// a key. Returns 1, or 0 if the connection stays.
     fn reap_one(candidate: Self::KeyWords) -> u32;
+    /// See [`probe::reserve_one`].
+    fn reserve_one(reservation: Self::KeyWords) -> u32;
     /// See [`replicate::replicate_one`].
     fn replicate_one() -> u32;
     /// See [`policy::replicate::update_replicated`].
@@ -123,6 +125,8 @@ macro_rules! address_family {
             });
             global_with_key!($suffix, $address, $candidate;
                 fn reap_one -> u32 = reap::reap_one::<$address>);
+            global_with_key!($suffix, $address, $candidate;
+                fn reserve_one -> u32 = probe::reserve_one::<$address>);
             global!($suffix; fn update_replicated() -> ReplicationResult {
                 replicate::context::<$address>().map_or(ReplicationResult::Ended, |context| {
                     policy::replicate::update_replicated(&Maps, context)

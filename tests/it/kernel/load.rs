@@ -90,6 +90,8 @@ fn check_every_program(object: &[u8]) {
         "lb_release",
         "lb_replicate_v4",
         "lb_replicate_v6",
+        "lb_reserve_v4",
+        "lb_reserve_v6",
         "lb_tc",
         "lb_trace_v4",
         "lb_trace_v6",

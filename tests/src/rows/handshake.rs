@@ -53,8 +53,47 @@ pub(super) fn rows() -> Vec<Row> {
         establishing(),
         aborting(),
         one_half_lost(),
+        probes(),
     ]
     .concat()
+}
+
+/// Rows for the source port of a probe of the path check.
+fn probes() -> Vec<Row> {
+    let probed = || TableState::new().with_probe(1001, Progress(0));
+    let answered = TableState::new().with_probe(1001, Progress::ANSWERED);
+    let other_answer = segment(FROM_SERVER, SYN | ACK).numbers(ISN, 1002);
+    let refusal = segment(FROM_SERVER, RST | ACK).numbers(0, 1001);
+    vec![
+        row(
+            "the answer to a probe is recorded",
+            probed(),
+            syn_ack(ISN).build(),
+        )
+        .drops(Reason::Probe, answered),
+        row(
+            "a SYN+ACK for another SYN answers no probe",
+            probed(),
+            other_answer.build(),
+        )
+        .passes(Reason::NotOurs),
+        row("a RST answers no probe", probed(), refusal.build()).passes(Reason::NotOurs),
+        row(
+            "a client does not get the source port of a probe",
+            probed(),
+            syn().build(),
+        )
+        .transmits(
+            Reason::Opened,
+            syn()
+                .hop(Leg {
+                    source: (SNAT.0, SECOND_PORT),
+                    ..TO_SERVER
+                })
+                .build(),
+            probed().opened_from(SECOND_PORT),
+        ),
+    ]
 }
 
 /// Rows for SYNs with the option for Multipath TCP.

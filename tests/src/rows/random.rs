@@ -79,6 +79,7 @@ pub fn random_tables(random: &mut Random) -> TableState {
         2 => tables.answered(random.one_of(&[5000, u32::MAX, 0])),
         3 => tables.answered(5000).without_reply_half(),
         4 => tables.answered(5000).without_forward_half(),
+        5 if mode == Mode::Nat && random.once_in(3) => tables.with_probe(1001, Progress(0)),
         5 => tables.with_port_reserved(),
         6 => tables.with_port_taken(),
         _ => tables.progressed(random.one_of(&[

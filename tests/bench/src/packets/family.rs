@@ -185,10 +185,14 @@ fn translate_flow<A: Address, B: Family>(
     targets: &BTreeMap<TargetId, Target<A>>,
 ) -> Entry<B> {
     let translated = translate_key(&key);
-    let target = &targets[&flow.target()];
+    let rewritten = match flow.target() {
+        // The reservation of a probe rewrites no packet.
+        TargetId::NONE => translated,
+        id => translate_key(&flow.rewritten_key(&key, &targets[&id])),
+    };
     let mut translated_flow = Flow::new(
         &translated,
-        &translate_key(&flow.rewritten_key(&key, target)),
+        &rewritten,
         flow.direction(),
         flow.target_version(),
         flow.hop,

@@ -8,8 +8,11 @@ use std::net::IpAddr;
 use std::rc::Rc;
 
 use lb_common::fake::FakeTables;
+use lb_common::policy::probe::reserve_port;
+use lb_common::tables::Tables as _;
 use lb_common::tables::filter::AddressFilter;
 use lb_common::tables::flow::{Direction, Flow, FlowKey, Progress, TargetVersion, Tick};
+use lb_common::tables::probe::Reservation;
 use lb_common::tables::service::{Listener, Rule, Service, ServiceId};
 use lb_common::tables::target::{Generation, Hop, Load, Mode, Snat, Target, TargetId};
 use lb_common::tables::timeouts::Timeouts;
@@ -392,6 +395,22 @@ impl TableState {
         let (key, mut reply) = new_handshake(reply);
         reply.progress = Progress::ABANDONED;
         self.connections.pending.insert(key, reply);
+        self
+    }
+
+    /// A probe of the path check has the client's source port, and expects this `acknowledgment`.
+    #[must_use]
+    pub fn with_probe(mut self, acknowledgment: u32, progress: Progress) -> Self {
+        let (_, (key, _)) = self.pair();
+        let tables = FakeTables::<Ipv4>::default();
+        let reservation = Reservation {
+            key,
+            acknowledgment,
+        };
+        assert!(reserve_port(&tables, &reservation, Tick(0)));
+        let mut entry = *tables.half_open(&key).expect("it was just inserted");
+        entry.progress = entry.progress.with(progress);
+        self.connections.pending.insert(key, entry);
         self
     }
 

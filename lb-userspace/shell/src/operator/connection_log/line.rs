@@ -306,6 +306,7 @@ pub const fn failure_state(reason: Reason) -> Option<&'static str> {
         | Reason::NotDelivered
         | Reason::Firewall
         | Reason::QuietClose
+        | Reason::Probe
         | Reason::Queued => None,
     }
 }
