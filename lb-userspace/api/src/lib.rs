@@ -25,7 +25,7 @@ mod view;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 pub use change::{
     AcceptRequest, AcceptResponse, Change, ChangeRequest, ChangeResponse, Confirmation,
@@ -335,7 +335,7 @@ pub struct TargetStatus {
     pub address: SocketAddr,
     /// Open connections, from the agent's last count.
     pub connections: u64,
-    /// True if the server passes its checks, but does not answer most clients.
+    /// True if the server passes its checks, but does not answer the clients.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_silent: bool,
 }
@@ -475,6 +475,9 @@ pub struct ServerStatus {
     /// True for a replica that receives nothing from the working leader.
     #[serde(default)]
     pub is_disconnected: bool,
+    /// The source addresses from which the kernel path does not reach it, by the path check.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub broken_paths: Vec<IpAddr>,
     /// True if it is DOWN, and has passed its last check, but fewer than `rise` in a row.
     #[serde(default)]
     pub is_rising: bool,

@@ -12,6 +12,7 @@ use lb_api::{ServerState, ServiceState};
 use lb_common::tables::target::TargetId;
 use lb_config::{Host, PoolName, ResolvedAddresses, ServerName, ServiceName};
 
+use crate::event::{NextHop, ServerPath};
 use crate::queue::Wait;
 use crate::sessions::CloseRule;
 use crate::tables::installed::Op;
@@ -55,8 +56,22 @@ pub enum Action {
     /// Add the wanted VIPs to the network interface, and keep or remove the VIPs that are no longer
     /// configured.
     SetVips(NicVips),
+    /// Send these probes, and report each result with
+    /// [`Event::PathsProbed`](crate::Event::PathsProbed).
+    ProbePaths(Vec<PathProbe>),
     /// Log a message.
     Notice(Notice),
+}
+
+/// A SYN that tests the kernel path to a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PathProbe {
+    /// Its addresses.
+    pub path: ServerPath,
+    /// Where it leaves this host.
+    pub next_hop: NextHop,
+    /// The targets whose clients take the same path.
+    pub targets: Vec<TargetId>,
 }
 
 /// VIPs for the network interface.
@@ -134,6 +149,17 @@ pub enum Notice {
         server: ServerName,
         /// True if it receives data again.
         is_connected: bool,
+    },
+    /// The kernel path to a server is broken, or works again.
+    Path {
+        /// Pool of the server.
+        pool: PoolName,
+        /// The server.
+        server: ServerName,
+        /// The addresses of the probes.
+        path: ServerPath,
+        /// False if it works again.
+        is_broken: bool,
     },
     /// A problem has occurred or changed, or is solved.
     Problem {
@@ -233,6 +259,7 @@ impl Notice {
             } => matches!(state, ServerState::Down) && !*only_follows,
             Self::Leader { to, .. } => to.is_none(),
             Self::Replication { is_connected, .. } => !*is_connected,
+            Self::Path { is_broken, .. } => *is_broken,
             Self::Problem { problem, .. } => problem.is_some(),
             Self::Service { state, .. } => matches!(state, ServiceState::NoTarget),
             Self::TablesFull { .. } | Self::Cluster { .. } => true,
@@ -301,6 +328,25 @@ impl fmt::Display for Notice {
                 out,
                 "server {pool}/{server} receives no data from the leader: check its replication"
             ),
+            Self::Path {
+                pool,
+                server,
+                path,
+                is_broken,
+            } => {
+                let (address, source) = (path.server, path.source);
+                let end =
+                    format!("server {pool}/{server} at {address} from the source address {source}");
+                if *is_broken {
+                    write!(
+                        out,
+                        "the kernel path does not reach {end}, although this host does: check the \
+                         firewalls on the way, and the SNAT rules of this host"
+                    )
+                } else {
+                    write!(out, "the kernel path reaches {end} again")
+                }
+            }
             Self::Problem { source, problem } => match (source, problem) {
                 (ProblemSource::Leader(pool), Some(problem)) => {
                     write!(out, "pool {pool}: {problem}")

@@ -20,6 +20,7 @@ pub(crate) mod local_clients;
 mod lookups;
 mod member_lists;
 pub mod outlook;
+mod path_check;
 mod paths;
 mod pauses;
 mod planner;
@@ -94,6 +95,7 @@ pub struct Agent {
     member_lists: MemberLists,
     stalls: Stalls,
     paths: paths::Paths,
+    path_check: path_check::PathCheck,
     first_servers: FirstServers,
     silences: silence::Silences,
 }
@@ -145,6 +147,7 @@ impl Agent {
             member_lists: MemberLists::default(),
             stalls: Stalls::new(now),
             paths: paths::Paths::new(&config, &installed),
+            path_check: path_check::PathCheck::default(),
             first_servers: FirstServers::default(),
             silences: BTreeMap::new(),
             config: Arc::new(config),
@@ -256,6 +259,7 @@ impl Agent {
                 self.record_established(now, &counts);
                 Vec::new()
             }
+            Event::PathsProbed { results } => self.record_probes(now, results),
             Event::Waiting { services } => self.record_waiting(&services),
             Event::MembersListed {
                 pool,
@@ -463,6 +467,7 @@ impl Agent {
             &mut actions,
         );
         actions.extend(self.lookups.start_due(now));
+        actions.extend(self.check_paths(now));
         actions
     }
 
@@ -475,6 +480,9 @@ impl Agent {
         let Some(target) = self.installed.targets.get(&id).copied() else {
             return Vec::new();
         };
+        if target.mode == Mode::Nat {
+            self.path_check.suspect(target.server);
+        }
         if failure == ClientFailure::Unanswered {
             self.silences.entry(id).or_default().failures += 1;
         }
@@ -495,6 +503,7 @@ impl Agent {
         if !self.planner.is_due() && !self.draining.is_reset_due(now) {
             return actions;
         }
+        self.path_check.is_outdated |= self.planner.has_changed_pools();
         // `service_spec` borrows the whole agent, but does not read the planner.
         let mut planner = std::mem::take(&mut self.planner);
         let specs = planner.changed_specs(&self.config, |service| self.service_spec(service));

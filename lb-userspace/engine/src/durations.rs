@@ -17,6 +17,10 @@ pub const RAFT_SILENCE: Duration = Duration::from_secs(2);
 /// spike of lag end sooner.
 pub const GRACE_TIME: Duration = Duration::from_secs(20);
 
+/// How long a server has to answer a probe of the path check. Five losses must fit into 5 s, and the RST
+/// should come before the server repeats its answer after 1 s.
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
+
 /// How long a replica may be over its limit of lag until its idle sessions move to another replica.
 pub const LAG_TIME: Duration = Duration::from_secs(5);
 

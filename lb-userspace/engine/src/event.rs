@@ -98,6 +98,11 @@ pub enum Event {
         /// The connections that each target has established so far, by target ID.
         counts: Vec<u64>,
     },
+    /// Probes of [`Action::ProbePaths`](crate::Action::ProbePaths) have ended.
+    PathsProbed {
+        /// The result of each probe.
+        results: Vec<(ServerPath, ProbeResult)>,
+    },
     /// The services in which connections wait for a server have changed.
     Waiting {
         /// The addresses and ports of all such services.
@@ -243,6 +248,29 @@ impl NextHop {
             _ => mode,
         }
     }
+}
+
+/// The kernel path to a server from one source address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServerPath {
+    /// The address and the port for clients.
+    pub server: SocketAddr,
+    /// The address that the server sees.
+    pub source: IpAddr,
+}
+
+/// The result of a SYN on a [`ServerPath`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProbeResult {
+    /// The server has answered.
+    Answered,
+    /// It was lost or refused, and then the server has answered a SYN of the host's own stack.
+    Lost {
+        /// True if a client has finished a handshake on this path since the last loss.
+        has_served_client: bool,
+    },
+    /// The server has not answered the host's own stack either, or the probe could not be sent.
+    Inconclusive,
 }
 
 /// The identity that a server reports. See [`lb_config::IdentityCheck`].

@@ -46,7 +46,9 @@ mod verdict;
 
 use std::time::Duration;
 
-pub use action::{Action, CheckInterval, NicVips, Notice, ProblemSource, UnconfiguredVips};
+pub use action::{
+    Action, CheckInterval, NicVips, Notice, PathProbe, ProblemSource, UnconfiguredVips,
+};
 pub use agent::Agent;
 pub use agent::drain_policy::ResetCause;
 pub use agent::first_server::{FirstChoice, PeerChoices};
@@ -57,7 +59,7 @@ pub use agent::status::Summary;
 pub use balancer::Balancer;
 pub use event::{
     Answer, CheckReport, ClientFailure, Event, Identity, LookupFailure, LroNics, NextHop, Outcome,
-    Role, RoleReport, SentinelLeader, WatchReport,
+    ProbeResult, Role, RoleReport, SentinelLeader, ServerPath, WatchReport,
 };
 pub use fate::table_of_open_connections;
 pub use lb_config::AdminState;

@@ -292,16 +292,18 @@ impl EventLoop {
         self.at_vips.len() as u64
     }
 
-    /// Resets the open and waiting connections at an address that has left this host.
-    pub(super) fn reset_at(&mut self, address: IpAddr) {
+    /// Resets the open and waiting connections at an address that has left this host. Returns their
+    /// number.
+    pub(super) fn reset_at(&mut self, address: IpAddr) -> usize {
         let lost: Vec<_> = self
             .at_vips
             .extract_if(.., |_, vip| *vip == address)
             .collect();
-        for (key, _) in lost {
+        for &(key, _) in &lost {
             allow_foreign_source(&self.connections[key].parts.client.socket);
             self.finish(key, Ok(EndKind::ResetByBalancer));
         }
+        lost.len()
     }
 
     /// Removes all connections. With `keep`, returns them, and otherwise resets them.

@@ -521,11 +521,13 @@ impl ProxyReader {
             .sum()
     }
 
-    /// Resets the open and waiting connections at an address that has left this host.
-    pub fn reset_at(&self, address: IpAddr) {
-        for mailbox in &self.0.mailboxes {
-            mailbox.visit(|event_loop| event_loop.reset_at(address));
-        }
+    /// Resets the open and waiting connections at an address that has left this host. Returns their
+    /// number.
+    pub fn reset_at(&self, address: IpAddr) -> usize {
+        let mailboxes = self.0.mailboxes.iter();
+        mailboxes
+            .filter_map(|mailbox| mailbox.visit(|event_loop| event_loop.reset_at(address)))
+            .sum()
     }
 
     /// Returns the connections that have a server.

@@ -336,6 +336,7 @@ fn server(number: u8, state: ServerState, role: Role, check: Option<CheckStatus>
         is_full: false,
         rejects_login: false,
         is_disconnected: false,
+        broken_paths: Vec::new(),
         is_removed: false,
         is_rising: false,
         agent: None,

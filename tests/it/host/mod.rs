@@ -11,6 +11,7 @@ mod listeners;
 mod nics;
 mod ordinary_user;
 mod own_cgroup;
+mod path_check;
 mod pins;
 mod predecessors;
 mod resources;

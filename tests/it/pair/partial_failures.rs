@@ -114,6 +114,35 @@ mod endurance {
     use super::*;
 
     #[test]
+    fn only_the_host_with_the_vip_probes_and_keeps_it_if_its_proxy_serves() {
+        privileged!();
+        let mut hosts = Hosts::start_with(Hook::Tc, FAMILY, "nat", |configuration| {
+            configuration.check = r#"interval = "250ms", timeout = "10s", rise = 1"#.to_owned();
+            configuration.interfaces.clear();
+        });
+        let probes = |hosts: &Hosts, index: usize| {
+            let stats = hosts.balancers[index].stats();
+            stats.unwrap().packets("probe")
+        };
+        hosts.move_vip(2);
+        assert!(wait_until(WAIT_TIMEOUT, || probes(&hosts, 2) >= 2));
+        assert_eq!([0, 1].map(|index| probes(&hosts, index)), [0, 0]);
+        let mut session = Session::open(hosts.lab.client(), FAMILY.write());
+        hosts.wait_for_connections(&[0, 1, 2], 1);
+
+        let rule = format!("ip saddr {} ct state new tcp flags syn drop", FAMILY.vip());
+        let chain = "type filter hook input priority 0";
+        let rules = format!("table ip vip {{ chain input {{ {chain}; {rule}; }}; }}");
+        firewall::load(hosts.host(0), &rules).unwrap();
+        hosts.move_vip(1);
+        hosts.balancers[1].expect_log("the kernel path does not reach server kv/h0");
+        Session::open(hosts.lab.client(), FAMILY.write()).assert_works();
+        session.assert_works();
+        hosts.balancers[1].lb(&["ready"]).unwrap();
+        assert!(!hosts.balancers[2].output().contains("does not reach"));
+    }
+
+    #[test]
     fn the_status_says_if_several_balancers_have_the_vip_or_none() {
         privileged!();
         let hosts = start();

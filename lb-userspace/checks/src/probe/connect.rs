@@ -127,6 +127,19 @@ pub async fn connect_in_time(
     }
 }
 
+/// Returns true if `server` answers a SYN of this host within `limit`. The handshake is not completed.
+/// `snat_ports` are the source ports of clients.
+pub async fn answers_syn(
+    server: SocketAddr,
+    snat_ports: &RangeInclusive<u16>,
+    limit: Duration,
+) -> bool {
+    let ports = SourcePorts::outside(snat_ports);
+    let deadline = (Instant::now() + limit, limit);
+    let stream = connect_in_time(server, ports, Purpose::ProbePort, None, deadline);
+    stream.await.is_ok()
+}
+
 /// Sends a request, and disables delayed ACKs for the answer.
 ///
 /// Scripts under xinetd write line by line. Their kernel sends the next line only after the

@@ -63,6 +63,7 @@ use std::{io, thread};
 use agent_check::AgentCheck;
 use check::{Check, CheckSettings};
 use connect::SourcePorts;
+pub use connect::answers_syn;
 use database::Database;
 use discover::MemberListRequest;
 pub use http::USER_AGENT_VALUE;

@@ -28,6 +28,8 @@ pub struct Config {
     pub hook: Hook,
     /// Whether the host's firewall judges new connections. `None` bypasses it, with a warning.
     pub firewall: Option<Firewall>,
+    /// Whether the agent probes the kernel path to each server.
+    pub path_check: bool,
     /// Which program adds the VIPs to the host.
     pub vips: Vips,
     /// What happens to the data path when the agent is stopped.

@@ -190,6 +190,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let cgroup = fields.read("cgroup", value::cgroup).unwrap_or_default();
     let hook = fields.read("hook", value::word);
     let firewall = fields.read("firewall", value::word);
+    let path_check = fields.read("path_check", value::boolean).unwrap_or(true);
     let vips = fields.read("vips", value::word).unwrap_or_default();
     let on_stop = fields.read("on_stop", value::word).unwrap_or_default();
     let limits = fields.table("limits", "[limits]").map(read_limits);
@@ -256,6 +257,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
         cgroup: parsed.cgroup.clone(),
         hook: hook.unwrap_or_default(),
         firewall,
+        path_check,
         vips,
         on_stop,
         limits: limits.unwrap_or_default(),

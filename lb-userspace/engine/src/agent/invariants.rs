@@ -54,6 +54,7 @@ impl BeforeEvent {
             | Event::LinksChanged { .. }
             | Event::ConnectionsCounted { .. }
             | Event::Established { .. }
+            | Event::PathsProbed { .. }
             | Event::Waiting { .. }
             | Event::HostResolved { .. } => Vec::new(),
         };

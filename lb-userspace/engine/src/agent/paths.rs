@@ -1,6 +1,6 @@
 //! Selects the path of new connections. They take the proxy while one of their servers has no next hop,
-//! or while the kernel path would bypass a rule of the host or lose the packets of LRO. An open
-//! connection keeps its path.
+//! while the kernel path would bypass a rule of the host or lose the packets of LRO, or while the path
+//! check finds it broken. An open connection keeps its path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -199,11 +199,8 @@ impl Agent {
         let is_proxied = self.present_mode(service) == Mode::Proxy;
         let needs_proxy = |server: SocketAddr| {
             self.reaches(service, server.ip()) && self.paths.next_hop(server.ip()).is_none()
-                || self
-                    .paths
-                    .findings(service, [server])
-                    .iter()
-                    .any(Finding::moves_service)
+                || self.host_needs_proxy(service, server)
+                || self.distrusts_path(service, server)
         };
         let mut all = pool.members.iter().map(|member| member.server.address);
         let takes_proxy = match (usable.is_empty(), is_proxied) {
@@ -218,6 +215,12 @@ impl Agent {
         } else {
             service.mode
         }
+    }
+
+    /// Returns true if a NIC or a rule of this host keeps the connections to a server from the kernel path.
+    pub(super) fn host_needs_proxy(&self, service: &Service, server: SocketAddr) -> bool {
+        let findings = self.paths.findings(service, [server]);
+        !self.paths.lro_nics.is_empty() || findings.iter().any(Finding::moves_service)
     }
 
     /// Returns true if the kernel path can no longer carry the open connections of a target.
@@ -271,9 +274,19 @@ impl Agent {
         })
     }
 
-    /// Returns why services take the proxy, and which rules of the host they bypass.
+    /// Returns why services take the proxy, which rules of the host they bypass, and the broken paths.
     pub fn path_concerns(&self) -> Vec<Concern> {
-        let services = self.kernel_services().map(|service| {
+        // The path check explains by itself why the proxy serves.
+        let is_distrusted = |service: &Service| {
+            let mut members = self.pools[&service.pool].members.iter();
+            self.present_mode(service) == Mode::Proxy
+                && members.any(|member| {
+                    member.phase.is_up() && self.distrusts_path(service, member.server.address)
+                })
+        };
+        let services = self.kernel_services();
+        let services = services.filter(|service| !is_distrusted(service));
+        let services = services.map(|service| {
             let members = self.pools[&service.pool].members.iter();
             let servers = members.map(|member| member.server.address);
             ServiceFindings {
@@ -287,6 +300,7 @@ impl Agent {
         let services = Vec::from_iter(services.filter(|it| lro.is_none() || !it.is_proxied));
         let mut concerns = describe_findings(&self.config, &self.paths.rules, &services);
         concerns.extend(lro);
+        concerns.extend(self.broken_path_concerns());
         concerns
     }
 

@@ -70,6 +70,11 @@ impl Planner {
         self.is_due
     }
 
+    /// Returns true if the servers or the routes of a pool may have changed since the last plan.
+    pub fn has_changed_pools(&self) -> bool {
+        !self.changed_pools.is_empty()
+    }
+
     pub fn has_deferred_changes(&self) -> bool {
         !self.deferred_services.is_empty()
     }

@@ -1,12 +1,12 @@
-//! Servers that pass their checks, but do not answer clients. The checks have another source address
-//! than the clients, so a firewall can treat them differently.
+//! Servers that pass their checks, but do not answer clients. The path check decides about the servers
+//! that it can probe. For the others, such as those with direct delivery, the clients are the evidence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use lb_common::tables::target::TargetId;
-use lb_config::ServiceName;
+use lb_config::{Mode, ServiceName};
 
 use crate::agent::Agent;
 
@@ -14,8 +14,8 @@ use crate::agent::Agent;
 const WINDOW: Duration = Duration::from_secs(5);
 /// A client that connects at the end of a window can have repeated its SYN this often.
 const FAILURES_PER_SUCCESS: u64 = 4;
-/// How long a verdict lasts without clients. A balancer that has given up the VIP gets none.
-const MEMORY: Duration = Duration::from_mins(5);
+/// How long a verdict lasts without clients or probes. A balancer that has given up the VIP has neither.
+pub(super) const MEMORY: Duration = Duration::from_mins(5);
 
 /// The targets that have left a SYN unanswered.
 pub(super) type Silences = BTreeMap<TargetId, Silence>;
@@ -72,14 +72,15 @@ impl Agent {
         self.silences = silences;
     }
 
-    /// Returns true if the server passes its checks, and its packets pass this balancer. Without them, a
-    /// silent server looks like a silent client.
+    /// Returns true if the server passes its checks, is not probed, and its packets pass this balancer.
+    /// Without them, a silent server looks like a silent client.
     fn should_answer(&self, id: TargetId) -> bool {
         let target = self
             .installed
             .targets
             .get(&id)
-            .filter(|target| target.mode.translates_ports());
+            .filter(|target| target.mode.translates_ports())
+            .filter(|target| !self.path_check.covers(target.server));
         let member = target.and_then(|target| {
             let (service, pool) = self.service_of_target(target)?;
             pool.member_of_target(service, target.server)
@@ -88,15 +89,33 @@ impl Agent {
     }
 
     pub(super) fn is_silent(&self, id: TargetId) -> bool {
-        self.silences
-            .get(&id)
-            .is_some_and(|silence| silence.confirmed.is_some())
+        let silence = self.silences.get(&id);
+        silence.is_some_and(|silence| silence.confirmed.is_some()) || self.lacks_any_path(id)
+    }
+
+    /// Returns true if the kernel path to a target has failed, and the proxy may not step in.
+    fn lacks_any_path(&self, id: TargetId) -> bool {
+        let Some(target) = self.installed.targets.get(&id) else {
+            return false;
+        };
+        let has_proxy = || {
+            let service = self.service_of_target(target);
+            service.is_some_and(|(service, _)| self.config.may_take_proxy(service))
+        };
+        target.mode == Mode::Nat && self.path_check.has_failed(target.server) && !has_proxy()
     }
 
     /// Returns the services of which no target answers, with the hosts of these targets.
     pub(crate) fn silent_services(&self) -> BTreeMap<ServiceName, BTreeSet<IpAddr>> {
         let targets = self.installed.targets_of(self.silences.keys());
-        let listeners: BTreeSet<_> = targets.map(|(_, target)| target.listen).collect();
+        let mut listeners: BTreeSet<_> = targets.map(|(_, target)| target.listen).collect();
+        let failed = self.path_check.failed_servers();
+        // This runs on each tick, and nearly always finds nothing.
+        if !failed.is_empty() {
+            let targets = self.installed.targets.values();
+            let targets = targets.filter(|target| failed.contains(&target.server));
+            listeners.extend(targets.map(|target| target.listen));
+        }
         let silent = listeners.iter().filter_map(|listen| {
             let ids = self
                 .services

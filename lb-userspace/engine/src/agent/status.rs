@@ -300,6 +300,9 @@ impl Agent {
             status.refusal = pool.refusal(index);
             status.warmth = pool.slow_start_percent(member);
             let address = member.server.address.ip();
+            status.broken_paths =
+                self.path_check
+                    .broken_sources(&pool.name, &member.server.name, address);
             status.unreachable = self
                 .paths
                 .why_unreachable(address)
@@ -385,6 +388,7 @@ fn server_status(member: &Member, now: Instant) -> ServerStatus {
             || member.shares_login_failure,
         is_removed: false,
         is_disconnected: false,
+        broken_paths: Vec::new(),
         is_rising: member.state() == ServerState::Down
             && matches!(member.phase, Phase::Down { passes: 1.. }),
     }

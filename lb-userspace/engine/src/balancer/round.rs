@@ -86,6 +86,8 @@ impl Balancer {
             choices: agent.first_choices(),
             choices_since_ms: coordination.choices_since_ms(clock),
         };
+        self.agent
+            .set_awaits_connections(coordination.awaits_connections());
         if coordination.has_news {
             let content = Some(to_json(&coordination.saved));
             self.actions

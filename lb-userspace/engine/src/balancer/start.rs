@@ -127,8 +127,10 @@ impl Startup {
             // The commands of this agent are not recorded, so an old log would undo them later.
             actions.push_back(BalancerAction::Save(StateFile::Peers, None));
         }
-        let (agent, first_actions) =
+        let (mut agent, first_actions) =
             Agent::with_records(layers.effective(clock), installed, records, clock.now);
+        agent.set_own_addresses(&layers.network.addresses);
+        agent.set_awaits_connections(coordination.is_some());
         let mut balancer = Balancer {
             agent,
             network: layers.network.clone(),

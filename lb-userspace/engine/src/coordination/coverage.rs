@@ -45,8 +45,10 @@ impl Coordination {
             .filter(|link| link.failure == Some(LinkFailure::Blocked));
         // Only a leader counts: if two hosts yielded for each other's servers, neither would have the VIP.
         let is_shadowed = blocked.any(|link| {
-            silent.values().any(|hosts| hosts.contains(&link.address))
-                && has_all_leaders(agent, link.address)
+            // The proxy could serve, but two hosts would keep the VIP.
+            let is_silent = silent.values().any(|hosts| hosts.contains(&link.address))
+                || agent.has_failed_path_to(link.address);
+            is_silent && has_all_leaders(agent, link.address)
         });
         let peers: Vec<_> = self.outlooks(now).map(|(_, outlook)| outlook).collect();
         // Without clients, this balancer would soon look better than a successor that fails in the

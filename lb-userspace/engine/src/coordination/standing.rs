@@ -99,6 +99,8 @@ pub(super) struct Rating {
     contact: Contact,
     /// Since when servers have answered while no other balancer has.
     alone_since: Option<Instant>,
+    /// The last result of [`Self::lacks_connections`].
+    awaits_connections: bool,
 }
 
 impl Rating {
@@ -114,6 +116,7 @@ impl Rating {
             synced_at: None,
             contact: Contact::Nothing,
             alone_since: None,
+            awaits_connections: true,
         }
     }
 
@@ -131,6 +134,7 @@ impl Rating {
 
     pub(super) fn update(&mut self, seen: &Observation, now: Instant) {
         self.follow_peers(seen, now);
+        self.awaits_connections = self.lacks_connections(seen, now);
         let Observation { reach, has_vip, .. } = *seen;
         let fitness = Fitness {
             grade: readiness::grade(self, seen, now),
@@ -220,6 +224,11 @@ impl Observation {
 }
 
 impl Coordination {
+    /// Returns true if connections of another balancer may still arrive.
+    pub(crate) const fn awaits_connections(&self) -> bool {
+        self.rating.awaits_connections
+    }
+
     /// Updates the rating, and returns the fitness for the other balancers.
     pub(crate) fn rate(
         &mut self,

@@ -1,14 +1,17 @@
 //! The messages about the host's rules, for `lb status` and `lb check --host`.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 
+use ipnet::IpNet;
 use lb_api::{Concern, Urgency};
 use lb_config::{Config, Service};
 
 use super::{Finding, HostRules, RuleKind, may_proxy_networks};
 
 const USE_THE_PROXY: &str = "set `mode = \"proxy\"` in the service";
-const NOT_REPLICATED: &str =
+/// What the proxy costs a pair.
+pub(crate) const NOT_REPLICATED: &str =
     "Connections in the proxy are not replicated, so they end when another balancer takes over.";
 
 /// A message names at most this many services or networks.
@@ -40,7 +43,7 @@ pub fn describe_findings(
     let may_proxy_networks = may_proxy_networks(config);
     let mut concerns = Vec::new();
     let mut doubts = Vec::new();
-    let mut proxied_networks = BTreeSet::new();
+    let mut proxied_networks: BTreeSet<&IpNet> = BTreeSet::new();
     for entry in services {
         if entry.is_proxied {
             concerns.push(describe_proxy(config, entry));
@@ -180,8 +183,8 @@ fn locate(finding: &Finding) -> String {
     }
 }
 
-fn list<T: ToString>(names: &BTreeSet<&T>) -> String {
-    let first = names.iter().take(NAMES_MAX).map(|&name| name.to_string());
+pub(crate) fn list<T: Display>(names: &BTreeSet<T>) -> String {
+    let first = names.iter().take(NAMES_MAX).map(ToString::to_string);
     let first = Vec::from_iter(first).join(", ");
     match names.len().saturating_sub(NAMES_MAX) {
         0 => first,

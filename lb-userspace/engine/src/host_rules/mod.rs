@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+pub(crate) use concerns::{NOT_REPLICATED, list};
 pub use concerns::{ServiceFindings, describe_findings};
 use ipnet::IpNet;
 use lb_config::{Config, Mode};

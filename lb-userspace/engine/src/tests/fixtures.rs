@@ -123,6 +123,7 @@ pub fn config(services: &[Service]) -> Config {
     Config {
         haproxy_socket: Default::default(),
         has_default_interfaces: false,
+        path_check: true,
         interfaces: vec!["eth0".into()],
         cgroup: LocalClients::default(),
         hook: Hook::XdpNative,

@@ -216,6 +216,7 @@ impl Simulation {
                 Action::CheckNow { .. }
                 | Action::SetCheckInterval { .. }
                 | Action::SetVips(_)
+                | Action::ProbePaths(_)
                 | Action::CloseSessions(_)
                 | Action::ListMembers { .. }
                 | Action::ResolveHost { .. }

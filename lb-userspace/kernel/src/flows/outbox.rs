@@ -56,7 +56,8 @@ impl Outbox {
         }
     }
 
-    fn add_frame<A: Family>(&mut self, hop: Hop, packet: &[u8]) {
+    /// Adds an IP packet for this next hop.
+    pub(super) fn add_frame<A: Family>(&mut self, hop: Hop, packet: &[u8]) {
         let eth = EthernetHeader::new(hop, A::Header::ETHER_TYPE);
         self.frames.push(Frame {
             ifindex: hop.ifindex,

@@ -301,7 +301,7 @@ fn sweep_half_open<A: Family>(
                     key: *key,
                     idle_since,
                 });
-            } else {
+            } else if !pending.is_probe() {
                 counts.sweep.has_more_expired |= is_expired;
                 counts.count_half_open(&pending.flow);
             }

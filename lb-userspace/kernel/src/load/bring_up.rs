@@ -137,6 +137,7 @@ async fn bring_up_with_hook(
     let (previous, needs) = (Needs::of_pins(context.pins)?, Needs::of_config(config));
     let mut programs = vec![object::CLOCK];
     programs.extend(object::replicators(config));
+    programs.extend(object::reservers(config));
     programs.extend(attach_points.iter().map(|point| point.program()));
     if config.obeys_firewall() {
         programs.extend(firewall::PROGRAMS);

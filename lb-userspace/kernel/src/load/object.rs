@@ -267,6 +267,14 @@ pub(super) fn reaper<A: Family>(
     Ok((is_used || was_used).then_some(A::REAPER))
 }
 
+/// Returns the programs for the path check. A reload can switch the check on, so they are always loaded.
+pub(super) fn reservers(config: &Config) -> impl Iterator<Item = &'static str> {
+    let Families { v4, v6 } = Families::of(config);
+    let programs = [v4.then_some(Ipv4::RESERVER), v6.then_some(Ipv6::RESERVER)];
+    let has_nic = !config.interfaces.is_empty();
+    programs.into_iter().flatten().filter(move |_| has_nic)
+}
+
 /// Returns the programs that add connections of other balancers to FLOWS. Returns none without
 /// `[peers]`.
 pub(super) fn replicators(config: &Config) -> impl Iterator<Item = &'static str> {

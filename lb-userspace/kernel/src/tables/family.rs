@@ -48,6 +48,8 @@ pub trait Family: ReadEntries<Flow<Self>> + ReadEntries<HalfOpenFlow<Self>> {
     const SOCKET_CELLS: &'static str;
     /// The program that removes connections from FLOWS.
     const REAPER: &'static str;
+    /// The program that reserves a source port for the path check.
+    const RESERVER: &'static str;
     /// The program that adds connections of the other balancer to FLOWS.
     const REPLICATOR: &'static str;
     /// The program for `lb trace`, which computes the verdict for a SYN without sending the packet.
@@ -60,7 +62,7 @@ pub trait Family: ReadEntries<Flow<Self>> + ReadEntries<HalfOpenFlow<Self>> {
 }
 
 macro_rules! family {
-    ($address:ty, $variant:ident, $suffix:literal, $reaper:literal, $replicator:literal, $tracer:literal) => {
+    ($address:ty, $variant:ident, $suffix:literal, $program_suffix:literal) => {
         impl Family for $address {
             const FLOW_LINES: &'static str = concat!("FLOW_LINES_", $suffix);
             const FLOW_CONTROL: &'static str = concat!("FLOW_CONTROL_", $suffix);
@@ -75,9 +77,10 @@ macro_rules! family {
             const SOURCES: &'static str = concat!("SOURCES_", $suffix);
             const SOCKETS: &'static str = concat!("SOCKETS_", $suffix);
             const SOCKET_CELLS: &'static str = concat!("SOCKET_CELLS_", $suffix);
-            const REAPER: &'static str = $reaper;
-            const REPLICATOR: &'static str = $replicator;
-            const TRACER: &'static str = $tracer;
+            const REAPER: &'static str = concat!("lb_reap_", $program_suffix);
+            const RESERVER: &'static str = concat!("lb_reserve_", $program_suffix);
+            const REPLICATOR: &'static str = concat!("lb_replicate_", $program_suffix);
+            const TRACER: &'static str = concat!("lb_trace_", $program_suffix);
             const TRACES: &'static str = concat!("TRACES_", $suffix);
 
             fn from_ip(address: IpAddr) -> Option<Self> {
@@ -90,22 +93,8 @@ macro_rules! family {
     };
 }
 
-family!(
-    lb_common::wire::addr::Ipv4,
-    V4,
-    "V4",
-    "lb_reap_v4",
-    "lb_replicate_v4",
-    "lb_trace_v4"
-);
-family!(
-    lb_common::wire::addr::Ipv6,
-    V6,
-    "V6",
-    "lb_reap_v6",
-    "lb_replicate_v6",
-    "lb_trace_v6"
-);
+family!(lb_common::wire::addr::Ipv4, V4, "V4", "v4");
+family!(lb_common::wire::addr::Ipv6, V6, "V6", "v6");
 
 /// The source addresses and ports that servers see, from the configuration.
 #[derive(Clone, Debug)]
@@ -174,6 +163,11 @@ impl<A: Family> FamilyTables<A> {
             *snat = snat_entry(snat.address, ports);
         }
         self.store_snats()
+    }
+
+    /// Returns a source address with all configured ports.
+    pub(super) fn snat_of(&self, address: A) -> Snat<A> {
+        snat_entry(address, &self.ports)
     }
 
     /// Returns the content of SNATS, including entries that are not written yet.

@@ -288,6 +288,18 @@ impl Tables {
         generation.map_err(map_error("read the number of connection resets"))
     }
 
+    /// Lets the policy see the replies to a source address, even if no target has used it yet. This
+    /// takes about a millisecond.
+    ///
+    /// # Errors
+    /// The map cannot be written.
+    pub fn add_source_address(&mut self, source: IpAddr) -> Result<(), TableError> {
+        by_family!(self, source, |tables, address| {
+            let snat = tables.snat_of(address);
+            self.add_to_filter(|filter| filter.add_snat(&snat))
+        })
+    }
+
     fn set_target(&mut self, id: TargetId, entry: &TargetEntry) -> Result<(), TableError> {
         if !self.v4.is_installed(id)? && !self.v6.is_installed(id)? {
             self.reset_counters(id)?;

@@ -69,6 +69,7 @@ impl MainLoop {
             }
             Action::ResolveHost { host } => self.resolver.look_up(host),
             Action::SetVips(vips) => self.paths.set_vips(&vips).await,
+            Action::ProbePaths(probes) => self.paths.probe_paths(probes, self.engine.config())?,
             Action::Notice(notice) => self.history.record_notice(&notice),
         }
         Ok(())

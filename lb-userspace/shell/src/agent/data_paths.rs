@@ -10,7 +10,7 @@ use lb_api::{Concern, DrainingTarget, PeerStatus};
 use lb_common::tables::service::ServiceId;
 use lb_config::{Config, Hook, OnStop, Service, Vips};
 use lb_engine::balancer::StateFile;
-use lb_engine::{Agent, Event, KernelTables, NicVips, Notice, Op};
+use lb_engine::{Agent, Event, KernelTables, NicVips, Notice, Op, PathProbe};
 use lb_host::network::host_checks::MissedClients;
 use lb_host::network::interface::Interface;
 use lb_host::network::nics::NicUpdates;
@@ -298,6 +298,9 @@ impl DataPaths {
         }
         if !moved.is_empty() {
             self.proxy.detach_unneeded_filters();
+            if let Some(kernel) = &self.kernel {
+                kernel.proxy_takeover.report();
+            }
         }
         Ok(())
     }
@@ -322,7 +325,22 @@ impl DataPaths {
     }
 
     pub(super) fn reset_proxied(&self, address: IpAddr) {
-        self.reader.proxy.reset_at(address);
+        let connections = self.reader.proxy.reset_at(address);
+        if connections > 0 {
+            warn!(%address, connections, "reset the proxy's connections, because their VIP has left this host");
+        }
+    }
+
+    /// Executes [`Action::ProbePaths`](lb_engine::Action::ProbePaths).
+    pub(super) fn probe_paths(
+        &mut self,
+        probes: Vec<PathProbe>,
+        config: &Config,
+    ) -> Result<(), RunError> {
+        match &mut self.kernel {
+            Some(kernel) => kernel.probe_paths(probes, config),
+            None => Ok(()),
+        }
     }
 
     pub(super) async fn set_vips(&self, vips: &NicVips) {

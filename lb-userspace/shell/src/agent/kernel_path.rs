@@ -1,12 +1,14 @@
 //! The data path in the kernel, with the threads and tasks that serve it.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use lb_api::Concern;
 use lb_common::tables::target::TargetId;
 use lb_config::{Config, Hook};
-use lb_engine::{Agent, KernelTables, Op};
+use lb_engine::{Agent, KernelTables, Op, PathProbe};
 use lb_host::network::frame_socket::FrameSocket;
 use lb_host::network::host_checks::{HostChecks, MissedClients, watch_rules};
 use lb_host::network::link_mtus::watch_link_mtus;
@@ -18,8 +20,8 @@ use lb_host::process::host_events::HostEvents;
 use lb_kernel::events;
 use lb_kernel::firewall::{BlockedClients, ConntrackCleaner, Detours, Gate};
 use lb_kernel::flows::{
-    ClosedFlows, FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, QuietFlows, Sweep,
-    Urgency,
+    ClosedFlows, FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, PathProber,
+    QuietFlows, Sweep, Urgency,
 };
 use lb_kernel::link_mtus::LinkMtus;
 use lb_kernel::load::{Datapath, Extension, Needs};
@@ -34,9 +36,11 @@ use tracing::{debug, error, warn};
 
 use crate::agent::data_paths::Surroundings;
 use crate::agent::gateways::follow_gateways;
+use crate::agent::path_check::PathCheck;
 use crate::agent::run::{RunError, io_error};
 use crate::agent::shared_source::SharedSource;
 use crate::agent::sweeps::{UsageMonitor, report_sweeps};
+use crate::agent::unanswered::ProxyTakeover;
 use crate::operator::connection_log::LogMaps;
 use crate::paths::KernelReader;
 use crate::peers::{PeerLink, source_addresses};
@@ -55,6 +59,10 @@ pub(super) struct KernelPath {
     watched_addresses: watch::Sender<WatchedAddresses>,
     blocked_clients: BlockedClients,
     shared_source: SharedSource,
+    pub(super) proxy_takeover: ProxyTakeover,
+    path_check: PathCheck,
+    /// The source addresses for which the tables expect the answers to probes.
+    probed_sources: BTreeSet<IpAddr>,
     /// Both are `None` if the firewall is bypassed.
     pub(super) gate: Option<Gate>,
     _conntrack_cleaner: Option<ConntrackCleaner>,
@@ -145,8 +153,9 @@ impl KernelPath {
         let quiet_closer = QuietFlows::new(table, Arc::clone(&known_peers), Arc::clone(&closed))
             .and_then(|flows| QuietCloser::start(flows, quiet_sockets))
             .map_err(io_error("start the thread that closes quiet connections"))?;
+        let proxy_takeover = ProxyTakeover::default();
         let flow_sweeper = {
-            let usage = UsageMonitor::open(&datapath, history.clone())?;
+            let usage = UsageMonitor::open(&datapath, history.clone(), proxy_takeover.clone())?;
             let others = (SocketTable::open(&datapath)?, proxy.clone());
             let on_sweep = report_sweeps(Arc::clone(&last_sweep), events.clone(), usage, others);
             let table = FlowMaps::open(&datapath)?;
@@ -206,6 +215,8 @@ impl KernelPath {
             last_sweep,
             closed,
         )?;
+        let prober = PathProber::new(FlowMaps::open(&datapath)?);
+        let prober = prober.map_err(io_error("open the sockets of the path check"))?;
         let lacks_container_access = config.cgroup.cgroup().is_some() && !containers::can_reset();
         if lacks_container_access && config.steers_containers() {
             let Concern { what, mend, .. } = containers::concern();
@@ -215,6 +226,9 @@ impl KernelPath {
             lacks_container_access,
             blocked_clients,
             shared_source,
+            proxy_takeover,
+            path_check: PathCheck::new(prober, events.clone()),
+            probed_sources: BTreeSet::new(),
             gate,
             _conntrack_cleaner: cleaner,
             datapath,
@@ -352,6 +366,22 @@ impl KernelPath {
     /// Keeps new connections away from the source ports of the host, if it sends from the VIP.
     pub(super) fn avoid_host_ports(&mut self, agent: &Agent, nics: &Nics) {
         self.shared_source.update(agent, nics, &mut self.tables);
+    }
+
+    /// Sends probes of the path check.
+    pub(super) fn probe_paths(
+        &mut self,
+        probes: Vec<PathProbe>,
+        config: &Config,
+    ) -> Result<(), RunError> {
+        for probe in &probes {
+            if self.probed_sources.insert(probe.path.source) {
+                self.tables.add_source_address(probe.path.source)?;
+            }
+        }
+        let ports = self.shared_source.source_ports(config);
+        self.path_check.start(probes, ports);
+        Ok(())
     }
 
     /// Returns a warning if containers may have connections that cannot be reset. Clients of the proxy

@@ -7,6 +7,7 @@
 //! `queries` and `replies` answer the admin API, and `peers` the other balancers.
 //! `config_reader` reads the file for a reload, also for the `config_watcher`.
 //! `sweeps` reports how full the tables are, and `unanswered` detects that no server answers.
+//! `path_check` probes the kernel path to each server.
 //! `build` knows how this program was compiled.
 //! `detach` removes a data path that has no running agent.
 
@@ -27,6 +28,7 @@ mod last_valid;
 pub mod logging;
 mod open_work;
 pub mod options;
+mod path_check;
 mod peers;
 mod queries;
 mod rebalance;

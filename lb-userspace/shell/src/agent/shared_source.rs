@@ -5,6 +5,7 @@
 //! ports here, because the default of a pair covers all of them.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -54,6 +55,14 @@ impl SharedSource {
         self.spare_ports = Some(spare_ports);
         if let Some(Concern { what, mend, .. }) = self.concern() {
             info!("{what} {mend}");
+        }
+    }
+
+    /// Returns the source ports of new connections.
+    pub(super) fn source_ports(&self, config: &Config) -> RangeInclusive<u16> {
+        match &self.spare_ports {
+            Some(SparePorts::Range(ports)) => ports.clone(),
+            Some(SparePorts::All | SparePorts::TooFew) | None => config.snat.ports.clone(),
         }
     }
 

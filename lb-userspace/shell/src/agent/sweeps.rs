@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use crate::agent::unanswered::UnansweredMonitor;
+use crate::agent::unanswered::{ProxyTakeover, UnansweredMonitor};
 use crate::operator::history::History;
 use lb_proxy::ProxyReader;
 
@@ -92,13 +92,17 @@ impl UsageMonitor {
     ///
     /// # Errors
     /// The counters cannot be opened.
-    pub fn open(datapath: &Datapath, history: History) -> Result<Self, OpenError> {
+    pub(super) fn open(
+        datapath: &Datapath,
+        history: History,
+        takeover: ProxyTakeover,
+    ) -> Result<Self, OpenError> {
         Ok(Self {
             counters: Counters::open(datapath)?,
             history,
             usage: Usage::Normal,
             refused: None,
-            unanswered: UnansweredMonitor::new(datapath),
+            unanswered: UnansweredMonitor::new(datapath, takeover),
         })
     }
 

@@ -1,7 +1,8 @@
-//! Detects that clients' packets are forwarded, but no server answers them. This happens if a
-//! driver loses the packets that lb sends, or if the servers drop packets from its source address.
-//! Health checks use the host's network stack, so they do not notice the problem.
+//! Detects that clients' packets are forwarded, but no server answers them. This is for what the path
+//! check cannot see: a driver that loses the packets of XDP, and the modes `dsr` and `ipip`.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use aya::maps::MapError;
@@ -37,11 +38,27 @@ const ATTEMPTS_MIN: u64 = 3;
 /// If there is no attempt for this time, the problem is no longer reported, because it may be over.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Tells the monitor that the proxy has taken over a service, so the attempts so far show no problem
+/// that is left.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ProxyTakeover(Arc<AtomicBool>);
+
+impl ProxyTakeover {
+    pub(super) fn report(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    fn take(&self) -> bool {
+        self.0.swap(false, Ordering::Relaxed)
+    }
+}
+
 /// Compares the numbers of attempts and answers.
 #[derive(Debug, Default)]
 pub(super) struct UnansweredMonitor {
     /// True if [`REPEATED_ATTEMPTS`] applies.
     has_two_hooks: bool,
+    takeover: ProxyTakeover,
     attempts: u64,
     answers: u64,
     /// The attempts since the last answer: the time of the first, the time of the last, and how
@@ -50,8 +67,9 @@ pub(super) struct UnansweredMonitor {
 }
 
 impl UnansweredMonitor {
-    pub(super) fn new(datapath: &Datapath) -> Self {
+    pub(super) fn new(datapath: &Datapath, takeover: ProxyTakeover) -> Self {
         Self {
+            takeover,
             has_two_hooks: datapath.obeys_firewall() && datapath.hook == Hook::XdpNative,
             ..Self::default()
         }
@@ -74,7 +92,7 @@ impl UnansweredMonitor {
 
     fn add(&mut self, attempts: u64, answers: u64, now: Instant) -> Duration {
         let new = attempts.saturating_sub(self.attempts);
-        if answers != self.answers || attempts < self.attempts {
+        if self.takeover.take() || answers != self.answers || attempts < self.attempts {
             self.silence = None;
         } else if new > 0 {
             let (first, _, count) = self.silence.unwrap_or((now, now, 0));
@@ -117,5 +135,11 @@ mod tests {
             let silence = monitor.add(attempts, answers, start + Duration::from_secs(second));
             assert_eq!(silence, Duration::from_secs(expected), "at {second} s");
         }
+
+        let at = |second| start + Duration::from_secs(second);
+        monitor.add(110, 901, at(20));
+        assert_eq!(monitor.add(111, 901, at(23)), Duration::from_secs(3));
+        monitor.takeover.report();
+        assert_eq!(monitor.add(112, 901, at(24)), Duration::ZERO);
     }
 }

@@ -264,9 +264,9 @@ impl History {
 /// Returns the event for a notice.
 fn notice_event(notice: &Notice) -> AgentEvent {
     let (kind, pool, server, service) = match notice {
-        Notice::Server { pool, server, .. } | Notice::Replication { pool, server, .. } => {
-            (EventKind::Server, Some(pool), Some(server), None)
-        }
+        Notice::Server { pool, server, .. }
+        | Notice::Replication { pool, server, .. }
+        | Notice::Path { pool, server, .. } => (EventKind::Server, Some(pool), Some(server), None),
         Notice::Leader { pool, from, to, .. } => {
             let server = to.as_ref().or(from.as_ref());
             (EventKind::Leader, Some(pool), server, None)

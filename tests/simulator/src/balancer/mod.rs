@@ -423,7 +423,10 @@ impl BalancerHost {
                 agent.close_rules = rules.collect();
             }
             Action::Notice(notice) => self.log.push((self.now, notice.to_string())),
-            Action::ListMembers { .. } | Action::SetVips(_) | Action::CloseSessions(_) => {}
+            Action::ListMembers { .. }
+            | Action::SetVips(_)
+            | Action::ProbePaths(_)
+            | Action::CloseSessions(_) => {}
         }
     }
 

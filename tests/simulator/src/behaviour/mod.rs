@@ -22,7 +22,11 @@ const SETUPS: [(&str, System, &str); 12] = [
     ("etcd", System::Etcd, ""),
     ("Raft", System::Raft, ""),
     ("Raft with only `/primary`", System::Raft, "only-primary"),
-    ("Raft with `follower_status`", System::Raft, "only-primary follower-reads"),
+    (
+        "Raft with `follower_status`",
+        System::Raft,
+        "only-primary follower-reads",
+    ),
     ("Patroni", System::Patroni, "login"),
     ("Patroni without a login", System::Patroni, ""),
     ("Redis", System::Redis, ""),

@@ -13,6 +13,7 @@ mod leaderless_time;
 mod leadership;
 mod logins;
 mod open_connections;
+mod path_check;
 mod paths;
 mod pauses;
 mod peers;

@@ -40,6 +40,7 @@ fn checks_and_notices(actions: &[Action]) -> Vec<&Action> {
         Action::Apply(_)
         | Action::SetCheckInterval { .. }
         | Action::SetVips(_)
+        | Action::ProbePaths(_)
         | Action::CloseSessions(_)
         | Action::ListMembers { .. }
         | Action::ResolveHost { .. } => false,

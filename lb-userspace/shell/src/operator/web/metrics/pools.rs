@@ -87,6 +87,22 @@ fn write_check_durations(response: &mut Response, pools: &[PoolStatus]) {
     }
 }
 
+fn write_broken_paths(response: &mut Response, status: &Status) {
+    let mut paths = Vec::new();
+    for (pool, server) in status.servers() {
+        let sources = server.broken_paths.iter();
+        paths.extend(sources.map(|source| (&pool.name, &server.name, source.to_string())));
+    }
+    let labeled = paths
+        .iter()
+        .map(|(pool, server, source)| ([pool.as_str(), server.as_str(), source.as_str()], true));
+    response.group(&["pool", "server", "source"], labeled).gauge(
+        "lb_server_path_broken",
+        "1 while the kernel path does not reach the server from this source address. Otherwise, there is no sample.",
+        |&is_broken| integer(is_broken),
+    );
+}
+
 /// Writes the metrics of all servers.
 pub(super) fn write_servers(response: &mut Response, status: &Status) {
     let servers: Vec<(&PoolStatus, &ServerStatus)> = status.servers().collect();
@@ -133,6 +149,8 @@ pub(super) fn write_servers(response: &mut Response, status: &Status) {
         "Number of changes of the server's state.",
         |(_, server)| integer(server.changes),
     );
+
+    write_broken_paths(response, status);
 
     // The metrics below report a state or a result in the label `state`. The sample is 1 if that
     // state applies.

@@ -1,0 +1,79 @@
+//! The warning about broken paths in `lb status`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use lb_api::{Concern, Urgency};
+use lb_config::{Mode, PoolName};
+
+use crate::agent::Agent;
+use crate::host_rules::{NOT_REPLICATED, list};
+
+/// The servers that one source address does not reach.
+#[derive(Default)]
+struct Unreached<'a> {
+    servers: BTreeSet<String>,
+    pools: BTreeSet<&'a PoolName>,
+}
+
+impl Agent {
+    /// Returns a warning for each source address that has a broken path.
+    pub(crate) fn broken_path_concerns(&self) -> Vec<Concern> {
+        let mut by_source: BTreeMap<IpAddr, Unreached<'_>> = BTreeMap::new();
+        for (path, entry) in self.path_check.broken() {
+            let unreached = by_source.entry(path.source).or_default();
+            for (pool, server) in &entry.servers {
+                let name = format!("{pool}/{server} at {}", path.server);
+                unreached.servers.insert(name);
+                unreached.pools.insert(pool);
+            }
+        }
+        let ports = &self.config.snat.ports;
+        let concerns = by_source.into_iter().map(|(source, unreached)| Concern {
+            // A service that has no other server gets an urgent message of its own.
+            urgency: Urgency::Soon,
+            what: format!(
+                "The kernel path does not reach {} from the source address {source}, although this \
+                 host does.",
+                list(&unreached.servers)
+            ),
+            mend: format!(
+                "The firewalls of the server and of the network must admit {source} with the source \
+                 ports {}-{}, and the replies. The kernel path also bypasses the SNAT rules of this \
+                 host; `snat.address` replaces them. {}",
+                ports.start(),
+                ports.end(),
+                self.describe_effect(&unreached.pools)
+            ),
+        });
+        concerns.collect()
+    }
+
+    /// Says what happens to the clients of these pools.
+    fn describe_effect(&self, pools: &BTreeSet<&PoolName>) -> String {
+        let (mut proxied, mut has_exposed_service) = (BTreeSet::new(), false);
+        for service in self.config.services.values() {
+            if service.mode != Mode::Nat || !pools.contains(&service.pool) {
+                continue;
+            }
+            has_exposed_service |= !self.config.may_take_proxy(service);
+            if self.present_mode(service) == Mode::Proxy {
+                proxied.insert(service.name.without_address().to_string());
+            }
+        }
+        if has_exposed_service {
+            return "Clients of such a server time out: the proxy only steps in with \
+                    `firewall = \"obey\"`, and without `interface` and `proxy_fallback = false`."
+                .to_owned();
+        }
+        let effect = if proxied.is_empty() {
+            "The proxy will serve a service while it uses such a server.".to_owned()
+        } else {
+            format!("Meanwhile, the proxy serves {}.", list(&proxied))
+        };
+        if self.config.peers.is_some() {
+            return format!("{effect} {NOT_REPLICATED}");
+        }
+        effect
+    }
+}
