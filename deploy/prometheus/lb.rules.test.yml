@@ -46,6 +46,7 @@ tests:
       - { eval_time: 29m, alertname: LbLeaderChanges }
       - { eval_time: 29m, alertname: LbNoTarget }
       - { eval_time: 29m, alertname: LbServerDown }
+      - { eval_time: 29m, alertname: LbPathBroken }
       - { eval_time: 29m, alertname: LbServerFlaps }
       - { eval_time: 29m, alertname: LbTableNearlyFull }
       - { eval_time: 29m, alertname: LbConnectionsRefused }
@@ -209,6 +210,20 @@ tests:
               summary: "a: pg/p1 changes often between UP and DOWN"
               description: "Its checks fail from time to time. Check its load, and the `timeout` of the checks. Until that is solved, `lb drain pg/p1` stops new connections to it. Do not drain a leader: writes would fail."
       - { <<: *flaps, eval_time: 8m }
+
+  - name: the kernel path to a server is broken
+    interval: 10s
+    input_series:
+      - { series: 'lb_server_path_broken{instance="a", pool="kv", server="n2", source="10.0.0.100"}', values: '1x12' }
+    alert_rule_test:
+      - { eval_time: 50s, alertname: LbPathBroken }
+      - eval_time: 70s
+        alertname: LbPathBroken
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, pool: kv, server: n2, source: 10.0.0.100 }
+            exp_annotations:
+              summary: "a: the kernel path does not reach kv/n2 from 10.0.0.100"
+              description: "The server answers the host's own connections, so a firewall drops that source address or its ports, or the host has an SNAT rule that the kernel path bypasses. `lb status` says whether the proxy serves meanwhile. See docs/guides/path-check.md."
 
   - name: a server flaps, and other servers are DOWN
     interval: 10s

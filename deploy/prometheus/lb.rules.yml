@@ -110,6 +110,14 @@ groups:
           summary: "{{ $labels.instance }}: {{ $labels.pool }}/{{ $labels.server }} is DOWN"
           description: "{{ if eq $value 0.0 }}No server of its pool is UP.{{ else if eq $value 1.0 }}Only one server of its pool is UP.{{ else }}{{ $value }} servers of its pool are UP; a cluster with elections needs more than half.{{ end }} `lb explain {{ $labels.pool }}/{{ $labels.server }}` shows its last check."
 
+      - alert: LbPathBroken # the kernel path does not reach a server
+        expr: lb_server_path_broken == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: the kernel path does not reach {{ $labels.pool }}/{{ $labels.server }} from {{ $labels.source }}"
+          description: "The server answers the host's own connections, so a firewall drops that source address or its ports, or the host has an SNAT rule that the kernel path bypasses. `lb status` says whether the proxy serves meanwhile. See docs/guides/path-check.md."
+
       # Without a leader, checks of healthy servers can fail, too. LbNoLeader and LbLeaderChanges
       # report that.
       - alert: LbServerFlaps # a server changes between UP and DOWN
