@@ -17,6 +17,7 @@ pub use crate::packet::Packet;
 use crate::packet::header_segment::{self, Edit};
 use crate::packet::nat::{PartialChecksum, Rewrite};
 use crate::packet::too_big::reply_too_big;
+use crate::packet::tunnel::Tunnel;
 use crate::packet::{rewrite_frame, tunnel};
 use crate::policy::connection_count::fin_number;
 use crate::policy::context::PacketContext;
@@ -105,7 +106,11 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
         Some((entry, target)) if !entry.get().needs_policy(eth.return_hop(0)) => (entry, target),
         _ => return result_by_mac(tables, eth.destination),
     };
-    if exceeded_mtu(tables, || entry.get(), &target, length).is_some() {
+    // The mode is read for each use, like the flow below.
+    let is_tunneled = || tables.has_tunnels() && target.mode() == Mode::Ipip;
+    if exceeded_mtu(tables, || entry.get(), &target, length).is_some()
+        || (is_tunneled() && Tunnel::to(&target).is_too_small_for(length))
+    {
         return FastPath::NeedsPolicy;
     }
     if headers.tcp.flags.intersects(Flags::FIN) {
@@ -121,6 +126,9 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
     // code for the checksum once for each reason.
     let flags = headers.tcp.flags;
     if packet.finish_checksum(&rewrite, checksum_step).is_none() {
+        return FastPath::NotForwarded(Reason::Unfinished);
+    }
+    if is_tunneled() && tunnel::encapsulate(packet, &Tunnel::to(&target)).is_none() {
         return FastPath::NotForwarded(Reason::Unfinished);
     }
     let flow = entry.get();

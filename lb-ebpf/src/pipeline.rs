@@ -328,12 +328,14 @@ fn fast_path_or_parse<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
         };
     }
     let partial = packet.partial_checksum();
+    // A tunnel header does not count. Without tunnels, no register has to keep the length.
+    let original_length = Maps.has_tunnels().then(|| packet.length());
     match datapath::fast_path::<A, _, _>(packet, &Maps, partial, kernel::now) {
         FastPath::Forwarded(result) => {
             if result.verdict.reason == Reason::Closing {
                 report::count_event(&result.verdict);
             }
-            finish(packet, packet.length(), &result)
+            finish(packet, original_length.unwrap_or(packet.length()), &result)
         }
         FastPath::NotForwarded(reason) => pass(packet, reason),
         FastPath::NeedsPolicy if parse::<A, P>(packet) => NEEDS_POLICY,

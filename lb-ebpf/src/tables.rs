@@ -279,6 +279,11 @@ impl SharedTables for Maps {
     }
 
     #[inline(always)]
+    fn has_tunnels(&self) -> bool {
+        features::has(FeatureSet::TUNNELS)
+    }
+
+    #[inline(always)]
     fn has_peers(&self) -> bool {
         replicate::has_peer()
     }

@@ -47,7 +47,7 @@ pub fn find_established<A: Address, T: Tables<A>>(
         return None;
     }
     let target = tables.target(flow.target())?;
-    if target.mode() == Mode::Ipip
+    if (!tables.has_tunnels() && target.mode() == Mode::Ipip)
         || (target.proxy_version != 0 && header_guard::needs_policy(flags, &entry.get()))
         || (flags.intersects(Flags::FIN)
             && !closing::is_expected_fin(&entry, headers.tcp.acknowledgment()))

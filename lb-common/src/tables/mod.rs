@@ -136,6 +136,11 @@ pub trait SharedTables: SharedSelection {
     fn sends_headers(&self) -> bool {
         true
     }
+    /// Returns false if no target has the mode `ipip`.
+    #[inline(always)]
+    fn has_tunnels(&self) -> bool {
+        true
+    }
     /// Returns true if the configuration has `[peers]`.
     #[inline(always)]
     fn has_peers(&self) -> bool {
