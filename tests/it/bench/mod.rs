@@ -302,6 +302,7 @@ fn bench_e2e_and_micro_run_another_build_beside_this_one() {
         ("100 servers, 1k connections: reply", "lb"),
         ("100 servers, 1k connections: first ACK", "lb"),
         ("100 servers, ipip, 1k connections: SYN", "lb"),
+        ("100 servers, dsr, 1k connections: forward", "lb"),
         (
             "100 servers, 1k connections, 16 source addresses: SYN",
             "lb",

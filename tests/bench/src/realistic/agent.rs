@@ -58,6 +58,7 @@ snat = {{ addresses = {sources:?} }}"#
     let service = match mode {
         Mode::Nat => "",
         Mode::Ipip => r#"mode = "ipip""#,
+        Mode::Dsr => r#"mode = "dsr""#,
     };
     start_lb(&lab, binary, &top, way.client_target(), &servers, service)?.kill()?;
     let nic = describe_nic(lab.balancer())?;

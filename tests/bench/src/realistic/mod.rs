@@ -28,6 +28,8 @@ use super::turns::{self, Limit};
 
 const THIS_BUILD: &str = "lb";
 const KATRAN: &str = "Katran";
+/// What `dsr` is compared with, because Katran has no such mode.
+const WITH_NAT: &str = "lb with NAT";
 /// Number of packets in a turn.
 const TURN: usize = 500;
 /// Room in the connection table for the connections of [`Packet::FirstAck`], which stay there.
@@ -56,6 +58,7 @@ impl Case {
     /// Returns false for rows that would only repeat those of another case.
     fn has_row(self, packet: Packet) -> bool {
         match packet {
+            _ if self.mode == Mode::Dsr => packet == Packet::Forward,
             Packet::Syn => true,
             _ if self.mode == Mode::Ipip => packet == Packet::Forward,
             Packet::OneConnection => self.sources == 1 && self.connections <= 1000,
@@ -67,6 +70,7 @@ impl Case {
         let connections = format_count(self.connections);
         match (self.mode, self.sources) {
             (Mode::Ipip, _) => format!("100 servers, ipip, {connections}"),
+            (Mode::Dsr, _) => format!("100 servers, dsr, {connections}"),
             (Mode::Nat, 1) => format!("100 servers, {connections}"),
             (Mode::Nat, sources) => {
                 format!("100 servers, {connections}, {sources} source addresses")
@@ -82,11 +86,13 @@ impl Case {
                 (Mode::Nat, 1_000_000, 16),
                 (Mode::Ipip, 1000, 1),
                 (Mode::Ipip, 1_000_000, 1),
+                (Mode::Dsr, 1000, 1),
             ],
             Effort::Smoke => &[
                 (Mode::Nat, 1000, 1),
                 (Mode::Nat, 1000, 16),
                 (Mode::Ipip, 1000, 1),
+                (Mode::Dsr, 1000, 1),
             ],
         };
         let case = |&(mode, connections, sources)| Self {
@@ -166,7 +172,11 @@ fn measure_cases(
             programs.push((name.clone(), agent::load(*binary, settings)?));
         }
         let mut counters = None;
-        if let Some(object) = katran {
+        if case.mode == Mode::Dsr {
+            let mode = Mode::Nat;
+            let program = agent::load(None, Settings { mode, ..settings })?;
+            programs.push((WITH_NAT.to_owned(), program));
+        } else if let Some(object) = katran {
             let (program, its_counters) = katran::load(object, room * 4)?;
             programs.push((KATRAN.to_owned(), program));
             counters = Some(its_counters);
@@ -220,7 +230,7 @@ fn measure(
     Ok(names.zip(times).collect())
 }
 
-/// Returns a row for each program with its ratio to Katran, and then a row for each other build
+/// Returns a row for each program with its ratio to Katran or to NAT, and then a row for each other build
 /// with its ratio to this build.
 fn compare(name: &str, times: &[(String, Vec<f64>)]) -> Vec<Row> {
     let row = |name: &str, (path, own): &(String, Vec<f64>), reference: &str| {
@@ -233,11 +243,13 @@ fn compare(name: &str, times: &[(String, Vec<f64>)]) -> Vec<Row> {
             None => row,
         }
     };
-    let to_katran = times.iter().map(|times| row(name, times, KATRAN));
+    let has_nat = times.iter().any(|(path, _)| path == WITH_NAT);
+    let peer = if has_nat { WITH_NAT } else { KATRAN };
+    let to_peer = times.iter().map(|times| row(name, times, peer));
     let other_builds = times
         .iter()
-        .filter(|(path, _)| path != THIS_BUILD && path != KATRAN);
+        .filter(|(path, _)| path != THIS_BUILD && path != peer);
     let name = format!("{name} of other builds");
     let to_this_build = other_builds.map(|times| row(&name, times, THIS_BUILD));
-    to_katran.chain(to_this_build).collect()
+    to_peer.chain(to_this_build).collect()
 }

@@ -41,6 +41,8 @@ pub enum Mode {
     Nat,
     /// Through a tunnel, as with Katran.
     Ipip,
+    /// Unchanged, to the server's Ethernet address.
+    Dsr,
 }
 
 /// A kind of packet that is measured.
@@ -232,7 +234,12 @@ impl Program {
                 Err(error) => return Some(Err(error)),
             };
             nanoseconds += outcome.nanoseconds;
-            let is_to_server = (server(0)..server(SERVERS)).contains(outcome.ends.1.ip());
+            let is_to_server = match self.mode {
+                Mode::Nat | Mode::Ipip => {
+                    (server(0)..server(SERVERS)).contains(outcome.ends.1.ip())
+                }
+                Mode::Dsr => outcome.ends == (client, vip()),
+            };
             let translated = outcome.ends;
             (outcome.verdict == XDP_TX && is_to_server)
                 .then_some(Ok(Connection { client, translated }))
