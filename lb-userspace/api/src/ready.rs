@@ -58,6 +58,9 @@ pub struct Standing {
     pub is_refused: bool,
     /// True if exactly one balancer should have the VIP.
     pub has_moving_vip: bool,
+    /// True if one balancer is active at a time, and this one does not have the VIP.
+    #[serde(default)]
+    pub is_standby: bool,
 }
 
 impl Status {

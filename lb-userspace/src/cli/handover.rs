@@ -104,7 +104,7 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
 /// them if the VIP came here next.
 fn is_standby(status: &Status) -> bool {
     let standing = status.standing.as_ref();
-    standing.is_some_and(|standing| standing.has_moving_vip && !standing.fitness.has_vip)
+    standing.is_some_and(|standing| standing.is_standby)
 }
 
 fn report_standby(json: bool, out: &mut dyn Write) -> Result<(), Failure> {

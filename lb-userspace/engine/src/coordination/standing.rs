@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lb_api::{Fitness, Grade, PeerStatus, Standing};
+use lb_config::ActiveBalancers;
 
 use super::coverage::Coverage;
 use super::{Coordination, readiness};
@@ -256,6 +257,11 @@ impl Coordination {
         self.rating.update(&seen, now);
         let standing = &mut self.rating.standing;
         standing.has_moving_vip = agent.config().has_moving_vips();
+        let mut peers = agent.config().peers.iter();
+        let has_one_active = peers.any(|peers| peers.active == ActiveBalancers::One);
+        // Beside a wildcard or a loopback address, only a peer shows that there is a VIP to move.
+        let has_other_place = standing.has_moving_vip || seen.has_peer_vip;
+        standing.is_standby = has_one_active && has_other_place && !has_vip;
         self.has_news |= self.saved.is_last != standing.is_last;
         self.saved.is_last = standing.is_last;
         standing.fitness.clone()
