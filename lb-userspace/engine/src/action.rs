@@ -72,6 +72,8 @@ pub struct PathProbe {
     pub next_hop: NextHop,
     /// The targets whose clients take the same path.
     pub targets: Vec<TargetId>,
+    /// True if the path counts as broken, so its clients matter even if the probe is answered.
+    pub is_broken: bool,
 }
 
 /// VIPs for the network interface.

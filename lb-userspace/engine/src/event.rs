@@ -263,10 +263,13 @@ pub struct ServerPath {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeResult {
     /// The server has answered.
-    Answered,
+    Answered {
+        /// As for a loss, but only set if the path is broken.
+        has_served_client: bool,
+    },
     /// It was lost or refused, and then the server has answered a SYN of the host's own stack.
     Lost {
-        /// True if a client has finished a handshake on this path since the last loss.
+        /// True if a client has finished a handshake with the server since that was last looked up.
         has_served_client: bool,
     },
     /// The server has not answered the host's own stack either, or the probe could not be sent.

@@ -86,7 +86,7 @@ impl Balancer {
 
     /// Stores the addresses of this host, and applies them to the services that listen on all of them.
     pub fn set_own_addresses(&mut self, addresses: Vec<IpAddr>, clock: Clock) {
-        self.agent.set_own_addresses(&addresses);
+        self.agent.change_own_addresses(&addresses, clock.now);
         self.network.addresses = addresses;
         let has_wildcard = self
             .config()

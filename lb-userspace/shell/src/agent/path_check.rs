@@ -67,7 +67,11 @@ impl PathCheck {
         ports: &RangeInclusive<u16>,
     ) -> ProbeResult {
         match answer {
-            ProbeAnswer::Answered => return ProbeResult::Answered,
+            ProbeAnswer::Answered => {
+                let take_handshakes = || self.prober.take_handshakes(&probe.targets);
+                let has_served_client = probe.is_broken && take_handshakes().unwrap_or(false);
+                return ProbeResult::Answered { has_served_client };
+            }
             ProbeAnswer::Unknown => return ProbeResult::Inconclusive,
             ProbeAnswer::Missing => {}
         }

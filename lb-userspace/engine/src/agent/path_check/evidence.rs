@@ -18,9 +18,9 @@ const RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The first series of probes has not ended.
+    /// No series of probes has had a result.
     Untested,
-    /// It works, or nothing shows that it does not.
+    /// It has worked, and nothing shows that this has changed.
     Usable,
     /// It is broken. The time is that of the first answer since the last loss.
     Broken { answers_since: Option<Instant> },
@@ -29,6 +29,8 @@ pub(super) enum Verdict {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Evidence {
     pub(super) verdict: Verdict,
+    /// The result of the last probe.
+    pub(super) last_result: Option<ProbeResult>,
     /// The losses of the current series.
     losses: u32,
     /// When the next probe is due. `None` while one is on its way.
@@ -41,6 +43,7 @@ impl Evidence {
     pub(super) const fn new(now: Instant) -> Self {
         Self {
             verdict: Verdict::Untested,
+            last_result: None,
             losses: 0,
             due: Some(now),
             not_before: now,
@@ -61,6 +64,7 @@ impl Evidence {
             Verdict::Broken { answers_since } => self.record_for_broken(now, answers_since, result),
             Verdict::Untested | Verdict::Usable => self.record_for_unbroken(result),
         };
+        self.last_result = Some(result);
         self.due = Some(now + wait);
         self.not_before = now + if self.is_broken() { wait } else { PAUSE };
     }
@@ -69,8 +73,8 @@ impl Evidence {
     fn record_for_unbroken(&mut self, result: ProbeResult) -> Duration {
         let earlier_losses = std::mem::take(&mut self.losses);
         match result {
-            ProbeResult::Answered => self.end_series(INTERVAL),
-            ProbeResult::Inconclusive => self.end_series(SHORT_INTERVAL),
+            ProbeResult::Answered { .. } => self.end_series(INTERVAL),
+            ProbeResult::Inconclusive => SHORT_INTERVAL,
             // For the first loss, the client may have come long ago, so it proves nothing.
             ProbeResult::Lost {
                 has_served_client: true,
@@ -96,10 +100,13 @@ impl Evidence {
         result: ProbeResult,
     ) -> Duration {
         let answers_since = match result {
-            ProbeResult::Answered => answers_since.or(Some(now)),
-            ProbeResult::Lost {
+            ProbeResult::Answered {
+                has_served_client: true,
+            }
+            | ProbeResult::Lost {
                 has_served_client: true,
             } => return self.end_series(SHORT_INTERVAL),
+            ProbeResult::Answered { .. } => answers_since.or(Some(now)),
             ProbeResult::Lost { .. } | ProbeResult::Inconclusive => None,
         };
         if answers_since.is_some_and(|since| now >= since + RECOVERY_TIME) {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use evidence::{Evidence, Verdict};
 use lb_common::tables::target::TargetId;
-use lb_config::{Delivery, Mode, PoolName, ServerName, Service};
+use lb_config::{Delivery, Mode, PoolName, ServerName, Service, Vips};
 
 use crate::action::{Action, Notice, PathProbe};
 use crate::agent::Agent;
@@ -25,14 +25,20 @@ use crate::event::{NextHop, ProbeResult, ServerPath};
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// The most probes in one tick. That spreads the probes of a large configuration.
 const BATCH_MAX: usize = 256;
+/// How long a cloud may take to assign a VIP that keepalived has already added to this host.
+const ASSIGNMENT_TIME: Duration = Duration::from_mins(2);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct PathCheck {
     /// The paths that can be probed.
     paths: Arc<BTreeMap<ServerPath, Entry>>,
+    /// Those of them that are broken.
+    broken: Arc<BTreeSet<ServerPath>>,
     /// The paths that were broken when they could last be probed, and until when that counts.
     formerly_broken: BTreeMap<ServerPath, Instant>,
     own_addresses: Arc<BTreeSet<IpAddr>>,
+    /// The addresses that the network may not deliver to this host yet, and until when.
+    arriving_addresses: BTreeMap<IpAddr, Instant>,
     /// True if `[peers]` may have connections that have not arrived, so their ports seem to be free.
     pub(super) awaits_connections: bool,
     /// True if the paths may have changed since the last search.
@@ -61,9 +67,11 @@ fn paths_to<T>(
 }
 
 impl PathCheck {
-    /// Returns true if the probes decide about this server.
+    /// Returns true if the probes decide about this server. They cannot if it does not answer the host's
+    /// own stack either, although its checks pass, for example at another port.
     pub(super) fn covers(&self, server: SocketAddr) -> bool {
-        paths_to(&self.paths, server).next().is_some()
+        let mut paths = paths_to(&self.paths, server);
+        paths.any(|(_, entry)| entry.evidence.last_result != Some(ProbeResult::Inconclusive))
     }
 
     /// Returns true if a path to this server is broken, or was when it could last be probed.
@@ -74,8 +82,7 @@ impl PathCheck {
 
     /// Returns the servers for which [`Self::has_failed`] is true.
     pub(super) fn failed_servers(&self) -> BTreeSet<SocketAddr> {
-        let broken = self.broken().map(|(path, _)| path);
-        let failed = broken.chain(self.formerly_broken.keys());
+        let failed = self.broken.iter().chain(self.formerly_broken.keys());
         failed.map(|path| path.server).collect()
     }
 
@@ -90,32 +97,61 @@ impl PathCheck {
             server: SocketAddr::new(ip, 0),
             source: Ipv4Addr::UNSPECIFIED.into(),
         };
-        let from_first = self.paths.range(first..);
-        let to_host = from_first.take_while(|(path, _)| path.server.ip() == ip);
-        let broken = to_host.filter(|(_, entry)| {
-            entry.evidence.is_broken() && entry.servers.contains(&(pool.clone(), server.clone()))
-        });
-        let sources: BTreeSet<IpAddr> = broken.map(|(path, _)| path.source).collect();
+        let from_first = self.broken.range(first..);
+        let to_host = from_first.take_while(|path| path.server.ip() == ip);
+        let names = (pool.clone(), server.clone());
+        let to_server = to_host.filter(|path| self.paths[path].servers.contains(&names));
+        let sources: BTreeSet<IpAddr> = to_server.map(|path| path.source).collect();
         sources.into_iter().collect()
     }
 
     fn broken(&self) -> impl Iterator<Item = (&ServerPath, &Entry)> {
-        let paths = self.paths.iter();
-        paths.filter(|(_, entry)| entry.evidence.is_broken())
+        self.broken.iter().map(|path| (path, &self.paths[path]))
     }
 
     /// Probes the paths to a server soon, because one of its clients has failed.
     pub(super) fn suspect(&mut self, server: SocketAddr) {
+        // A client has arrived, so the network knows where the VIP is.
+        self.arriving_addresses.clear();
         let suspects = Vec::from_iter(paths_to(&self.paths, server).map(|(&path, _)| path));
         for path in suspects {
             self.update(path, Evidence::probe_soon);
         }
     }
 
+    /// Returns what the `result` of a probe says about its path.
+    fn interpret(&self, path: ServerPath, mut result: ProbeResult) -> ProbeResult {
+        // If the VIP has left meanwhile, the answer went to another host.
+        let has_left = !self.own_addresses.contains(&path.source);
+        let is_early = matches!(result, ProbeResult::Lost { .. })
+            && self.arriving_addresses.contains_key(&path.source);
+        if has_left || is_early {
+            return ProbeResult::Inconclusive;
+        }
+        let mut others = paths_to(&self.paths, path.server).filter(|(other, _)| **other != path);
+        let has_working_source = others.any(|(_, entry)| {
+            let evidence = &entry.evidence;
+            !evidence.is_broken()
+                && matches!(evidence.last_result, Some(ProbeResult::Answered { .. }))
+        });
+        // The client may have had that other source address.
+        if let ProbeResult::Answered { has_served_client }
+        | ProbeResult::Lost { has_served_client } = &mut result
+        {
+            *has_served_client &= !has_working_source;
+        }
+        result
+    }
+
     /// Changes the evidence about a path. Returns the entry, unless the path is no longer probed.
     fn update(&mut self, path: ServerPath, change: impl FnOnce(&mut Evidence)) -> Option<&Entry> {
         let entry = Arc::make_mut(&mut self.paths).get_mut(&path)?;
         change(&mut entry.evidence);
+        match (entry.evidence.is_broken(), self.broken.contains(&path)) {
+            (true, false) => _ = Arc::make_mut(&mut self.broken).insert(path),
+            (false, true) => _ = Arc::make_mut(&mut self.broken).remove(&path),
+            (true, true) | (false, false) => {}
+        }
         self.next_due = self.next_due.into_iter().chain(entry.evidence.due).min();
         Some(entry)
     }
@@ -126,6 +162,20 @@ impl Agent {
     pub(crate) fn set_own_addresses(&mut self, addresses: &[IpAddr]) {
         self.path_check.own_addresses = Arc::new(addresses.iter().copied().collect());
         self.path_check.is_outdated = true;
+    }
+
+    /// Like [`Self::set_own_addresses`], after a change.
+    pub(crate) fn change_own_addresses(&mut self, addresses: &[IpAddr], now: Instant) {
+        let check = &mut self.path_check;
+        if self.config.vips == Vips::External {
+            let new = addresses
+                .iter()
+                .filter(|&address| !check.own_addresses.contains(address));
+            check
+                .arriving_addresses
+                .extend(new.map(|&address| (address, now + ASSIGNMENT_TIME)));
+        }
+        self.set_own_addresses(addresses);
     }
 
     /// Holds the probes back while connections of the other balancers may still arrive.
@@ -243,6 +293,7 @@ impl Agent {
             }
         }
         check.next_due = paths.values().filter_map(|entry| entry.evidence.due).min();
+        Arc::make_mut(&mut check.broken).retain(|path| paths.contains_key(path));
         check.paths = Arc::new(paths);
         (check.is_outdated, check.refreshed_at) = (false, Some(now));
     }
@@ -251,6 +302,7 @@ impl Agent {
     pub(super) fn check_paths(&mut self, now: Instant) -> Option<Action> {
         let check = &mut self.path_check;
         check.formerly_broken.retain(|_, until| now < *until);
+        check.arriving_addresses.retain(|_, until| now < *until);
         let has_rested = check
             .refreshed_at
             .is_none_or(|at| now >= at + REFRESH_INTERVAL);
@@ -277,6 +329,7 @@ impl Agent {
                     path,
                     next_hop: entry.next_hop,
                     targets: Vec::new(),
+                    is_broken: entry.evidence.is_broken(),
                 });
             }
         }
@@ -304,12 +357,28 @@ impl Agent {
         results: Vec<(ServerPath, ProbeResult)>,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
+        for (path, result) in &results {
+            if matches!(result, ProbeResult::Answered { .. }) {
+                self.note_working_source(*path);
+            }
+        }
         for (path, result) in results {
             self.record_probe(now, path, result, &mut actions);
         }
         // The next probe of a series does not wait for a tick.
         actions.extend(self.start_due_probes(now));
         actions
+    }
+
+    /// Records what an answer shows beyond its own path.
+    fn note_working_source(&mut self, path: ServerPath) {
+        let check = &mut self.path_check;
+        check.arriving_addresses.remove(&path.source);
+        // A route has one source address, so this one has replaced any other.
+        if !self.config.snat.addresses.contains(&path.source) {
+            let is_replaced = |old: &ServerPath| old.server == path.server && *old != path;
+            check.formerly_broken.retain(|old, _| !is_replaced(old));
+        }
     }
 
     fn record_probe(
@@ -323,13 +392,7 @@ impl Agent {
         let Some(old) = check.paths.get(&path).map(|entry| entry.evidence) else {
             return;
         };
-        // If the VIP has left meanwhile, the answer went to another host.
-        let has_source = check.own_addresses.contains(&path.source);
-        let result = if has_source {
-            result
-        } else {
-            ProbeResult::Inconclusive
-        };
+        let result = check.interpret(path, result);
         let Some(entry) = check.update(path, |evidence| evidence.record(now, result)) else {
             return;
         };
@@ -341,8 +404,7 @@ impl Agent {
         let servers = entry.servers.clone();
         let was_broken = check.formerly_broken.remove(&path).is_some() || old.is_broken();
         self.planner.review(servers.iter().map(|(pool, _)| pool));
-        let has_recovered = was_broken && result != ProbeResult::Inconclusive;
-        if is_broken || has_recovered {
+        if is_broken || was_broken {
             actions.extend(servers.into_iter().map(|(pool, server)| {
                 Action::Notice(Notice::Path {
                     pool,

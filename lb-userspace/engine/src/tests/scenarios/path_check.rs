@@ -8,6 +8,9 @@ use super::*;
 use crate::durations::PROBE_TIMEOUT;
 use crate::{PathProbe, ProbeResult};
 
+const ANSWERED: ProbeResult = ProbeResult::Answered {
+    has_served_client: false,
+};
 const LOST: ProbeResult = ProbeResult::Lost {
     has_served_client: false,
 };
@@ -67,6 +70,10 @@ impl Network {
 
     /// Lets `time` pass. `result` gets the number of the probe's server.
     fn run(&mut self, time: Duration, mut result: impl FnMut(u8) -> ProbeResult) {
+        self.run_with(time, |probe| result(number_of(probe)));
+    }
+
+    fn run_with(&mut self, time: Duration, mut result: impl FnMut(&PathProbe) -> ProbeResult) {
         let end = self.test.now + time;
         while self.test.now < end {
             let mut actions = self.test.wait(TICK);
@@ -81,7 +88,7 @@ impl Network {
             }
             let now = self.test.now;
             let ended = self.in_flight.extract_if(.., |(end, _)| *end <= now);
-            let results = ended.map(|(_, probe)| (probe.path, result(number_of(&probe))));
+            let results = ended.map(|(_, probe)| (probe.path, result(&probe)));
             let results = results.collect();
             actions.extend(self.test.handle(Event::PathsProbed { results }));
             for action in actions {
@@ -131,17 +138,13 @@ fn number_of(probe: &PathProbe) -> u8 {
 }
 
 fn all_answer(_: u8) -> ProbeResult {
-    ProbeResult::Answered
+    ANSWERED
 }
 
 /// Returns results in which only the path to one server is broken.
 fn without(broken: u8) -> impl Fn(u8) -> ProbeResult {
     move |number| {
-        if number == broken {
-            LOST
-        } else {
-            ProbeResult::Answered
-        }
+        if number == broken { LOST } else { ANSWERED }
     }
 }
 
@@ -227,16 +230,12 @@ fn a_broken_path_works_again_after_30_seconds_of_answers() {
 
 #[test]
 fn an_answer_a_failed_control_or_a_served_client_ends_a_series_of_losses() {
-    for last in [
-        ProbeResult::Answered,
-        ProbeResult::Inconclusive,
-        LOST_BESIDE_CLIENT,
-    ] {
+    for last in [ANSWERED, ProbeResult::Inconclusive, LOST_BESIDE_CLIENT] {
         let mut network = Network::new(with_fallback());
         let mut results = [LOST, LOST, LOST, LOST, last].into_iter().cycle();
         network.run(seconds(130), |number| match number {
             1 => results.next().unwrap(),
-            _ => ProbeResult::Answered,
+            _ => ANSWERED,
         });
         assert!(network.probed.iter().filter(|&&number| number == 1).count() >= 15);
         assert_eq!(
@@ -269,6 +268,11 @@ fn without_the_proxy_a_broken_path_is_a_silent_server_until_a_client_is_served()
     network.run(seconds(6), |_| LOST_BESIDE_CLIENT);
     assert!(network.test.agent.silent_services().is_empty());
     assert_eq!(network.notices(), [true, false]);
+
+    network.run(seconds(10), without(1));
+    let has_served_client = true;
+    network.run(seconds(6), |_| ProbeResult::Answered { has_served_client });
+    assert_eq!(network.notices(), [true, false, true, false]);
 }
 
 #[test]
@@ -292,9 +296,9 @@ fn a_formerly_broken_path_takes_the_proxy_until_its_first_answer() {
     network.run(seconds(2), without(1));
     assert_eq!(network.proxied(), [0; 0]);
     network.test.agent.set_own_addresses(&[source()]);
-    network.run(TICK, all_answer);
+    network.run(seconds(2), |_| ProbeResult::Inconclusive);
     assert_eq!(network.proxied(), [WRITE]);
-    network.run(seconds(1), all_answer);
+    network.run(seconds(6), all_answer);
     assert_eq!(
         (network.proxied(), network.notices()),
         (vec![], vec![true, false])
@@ -366,4 +370,86 @@ fn no_probe_is_sent_to_this_host_or_before_the_connections_of_the_peers_have_arr
     network.test.agent.set_awaits_connections(false);
     network.run(TICK, all_answer);
     assert_eq!(network.probed, [1, 3]);
+}
+
+#[test]
+fn a_cloud_gets_time_to_assign_the_vip() {
+    let start = || {
+        let vips = lb_config::Vips::External;
+        let mut network = Network::new(Config {
+            vips,
+            ..with_fallback()
+        });
+        network.test.agent.set_own_addresses(&[]);
+        network.run(seconds(1), all_answer);
+        network
+            .test
+            .agent
+            .change_own_addresses(&[source()], network.test.now);
+        network.run(seconds(100), |_| LOST);
+        assert_eq!(network.notices(), [false; 0]);
+        network
+    };
+    // Another server's answer, a client and the time each show that the VIP has arrived.
+    let mut network = start();
+    network.run(seconds(10), without(1));
+    assert_eq!(network.broken(), ["n1"]);
+
+    let mut network = start();
+    network.fail_client(WRITE, 1);
+    network.run(seconds(5), |_| LOST);
+    assert_eq!(network.proxied().first(), Some(&WRITE));
+
+    let mut network = start();
+    network.run(seconds(30), |_| LOST);
+    assert_eq!(network.broken().len(), 3);
+}
+
+#[test]
+fn the_clients_of_one_source_address_do_not_hide_that_another_is_blocked() {
+    let (mut config, other) = (with_fallback(), IpAddr::from([10, 0, 0, 101]));
+    config.snat.addresses = vec![source(), other];
+    let mut network = Network::new(config);
+    network.test.agent.set_own_addresses(&[source(), other]);
+    network.run_with(seconds(20), |probe| {
+        let is_blocked = probe.path.source == source() && number_of(probe) == 1;
+        if is_blocked {
+            LOST_BESIDE_CLIENT
+        } else {
+            ANSWERED
+        }
+    });
+    assert_eq!(
+        (network.proxied(), network.notices()),
+        (vec![WRITE], vec![true])
+    );
+}
+
+#[test]
+fn a_new_source_address_of_the_route_can_repair_a_path() {
+    let mut network = Network::new(write_and_read());
+    network.run(seconds(4), without(1));
+    let snat = IpAddr::from([10, 0, 0, 101]);
+    network.test.agent.set_own_addresses(&[source(), snat]);
+    let (server, route) = (
+        server_address(1).ip(),
+        Ok(crate::NextHop { snat, ..next_hop() }),
+    );
+    network.test.handle(Event::RouteChanged { server, route });
+    network.run(seconds(2), all_answer);
+    assert!(network.test.agent.silent_services().is_empty());
+}
+
+#[test]
+fn the_clients_decide_about_a_server_only_if_the_probes_cannot() {
+    for (result, silent_services) in [(ProbeResult::Inconclusive, 1), (ANSWERED, 0)] {
+        let mut network = Network::new(with_fallback());
+        for _ in 0..12 {
+            network.fail_client(WRITE, 1);
+            let counts = vec![0; 10];
+            network.test.handle(Event::Established { counts });
+            network.run(seconds(1), |_| result);
+        }
+        assert_eq!(network.test.agent.silent_services().len(), silent_services);
+    }
 }
