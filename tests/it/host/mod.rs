@@ -12,6 +12,7 @@ mod nics;
 mod ordinary_user;
 mod own_cgroup;
 mod path_check;
+mod pid_namespace;
 mod pins;
 mod predecessors;
 mod resources;

@@ -209,8 +209,10 @@ impl Requests {
         }
         signal_hook::flag::register(SIGUSR1, Arc::clone(&requests.report))?;
         // A background job that reads the terminal would be stopped.
-        let is_foreground =
-            rustix::termios::tcgetpgrp(io::stdin()) == Ok(rustix::process::getpgrp());
+        let foreground = rustix::termios::tcgetpgrp(io::stdin());
+        // The group is 0 if it is outside of this PID namespace, which rustix cannot represent.
+        let own_group = nix::unistd::getpgrp().as_raw();
+        let is_foreground = foreground.is_ok_and(|group| group.as_raw_pid() == own_group);
         if io::stdin().is_terminal() && is_foreground {
             let report = Arc::clone(&requests.report);
             let lines = move || {
