@@ -58,7 +58,7 @@ pub struct Standing {
     pub is_refused: bool,
     /// True if exactly one balancer should have the VIP.
     pub has_moving_vip: bool,
-    /// True if one balancer is active at a time, and this one does not have the VIP.
+    /// True if one balancer is active at a time, and another one has the VIP.
     #[serde(default)]
     pub is_standby: bool,
 }

@@ -100,7 +100,7 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
     prepared.map(|_| ())
 }
 
-/// Returns true if the balancer gets no clients, because it does not have the VIP. A pause would stop
+/// Returns true if the balancer gets no clients, because another one has the VIP. A pause would stop
 /// them if the VIP came here next.
 fn is_standby(status: &Status) -> bool {
     let standing = status.standing.as_ref();
@@ -114,7 +114,7 @@ fn report_standby(json: bool, out: &mut dyn Write) -> Result<(), Failure> {
     } else {
         writeln!(
             out,
-            "this balancer does not have the VIP, so there is nothing to hand over"
+            "another balancer has the VIP, so there is nothing to hand over"
         )?;
     }
     Ok(())

@@ -9,6 +9,7 @@ use lb_tests::lab::{NIC, ReversePathFilter, firewall};
 use lb_tests::privileged;
 use lb_tests::wait::wait_until;
 use rustix::process::Signal;
+use serde_json::Value;
 
 use super::hosts::{Hosts, Session};
 use crate::fixture::{WAIT_TIMEOUT, ip};
@@ -20,6 +21,11 @@ fn a_handover_on_a_standby_pauses_nothing() {
     privileged!();
     let mut hosts = Hosts::start(Hook::Tc, FAMILY, "nat");
     hosts.move_vip(0);
+    let is_standby = || {
+        let status: Value = hosts.balancers[1].query("status").unwrap();
+        status["standing"]["is_standby"] == true
+    };
+    assert!(wait_until(WAIT_TIMEOUT, is_standby));
     let said = hosts.balancers[1].lb(&["handover", "--timeout", "1h"]);
     assert!(said.unwrap().contains("nothing to hand over"));
     hosts.move_vip(1);

@@ -259,9 +259,8 @@ impl Coordination {
         standing.has_moving_vip = agent.config().has_moving_vips();
         let mut peers = agent.config().peers.iter();
         let has_one_active = peers.any(|peers| peers.active == ActiveBalancers::One);
-        // Beside a wildcard or a loopback address, only a peer shows that there is a VIP to move.
-        let has_other_place = standing.has_moving_vip || seen.has_peer_vip;
-        standing.is_standby = has_one_active && has_other_place && !has_vip;
+        // If only a router knows where the VIP is, no host has it, and this one may be active.
+        standing.is_standby = has_one_active && seen.has_peer_vip && !has_vip;
         self.has_news |= self.saved.is_last != standing.is_last;
         self.saved.is_last = standing.is_last;
         standing.fitness.clone()
