@@ -197,12 +197,13 @@ mod endurance {
                 functions.assert_each_has(name, start);
             }
         }
-        for (program, finding) in [
-            ("lb_connect4", &target_v4),
-            ("lb_connect6", &target_v6),
-            ("lb_proxy", &target_v4),
+        for (program, function, finding) in [
+            ("lb_connect4", "steer_connect", &target_v4),
+            ("lb_connect6", "steer_connect", &target_v6),
+            ("lb_proxy", "lb_proxy", &target_v4),
         ] {
-            Functions::of_program(&mut ebpf, &type_names, program).assert_one_has(program, finding);
+            let functions = Functions::of_program(&mut ebpf, &type_names, program);
+            functions.assert_one_has(function, finding);
         }
     }
 
