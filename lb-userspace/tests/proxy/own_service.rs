@@ -16,7 +16,7 @@ use crate::agent::Agent;
 use crate::server::Port;
 use crate::{connect, wait_for};
 
-const PAGE: &str = include_str!("../../../docs/start/own-service.md");
+const PAGE: &str = include_str!("../../../docs/reference/raft-services.md");
 
 /// What a node knows when it answers.
 struct Node {
