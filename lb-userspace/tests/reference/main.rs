@@ -85,7 +85,7 @@ fn files() -> Vec<(String, String)> {
             files.push((path, text));
         }
     }
-    let guide = "docs/guides/clusters.md";
+    let guide = "docs/guides/failover.md";
     files.push((guide.to_owned(), fill(&read(guide), &mut parts)));
     assert!(parts.is_empty(), "no page has {:?}", parts.keys());
     files

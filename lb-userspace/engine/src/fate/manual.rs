@@ -1,4 +1,4 @@
-//! Writes the table for `docs/guides/clusters.md`.
+//! Writes the table for `docs/guides/failover.md`.
 
 use lb_config::Service;
 

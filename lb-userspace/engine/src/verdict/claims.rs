@@ -1,4 +1,4 @@
-//! Decides which claim to lead wins. The steps are those of `docs/guides/clusters.md`.
+//! Decides which claim to lead wins. The steps are those of `docs/reference/leader-decision.md`.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;

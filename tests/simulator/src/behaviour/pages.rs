@@ -36,7 +36,7 @@ pub fn pages() -> io::Result<[Page; 2]> {
     let rows = rows();
     Ok([
         Page::read("behaviour.md", &whole_table(&rows))?,
-        Page::read("../../docs/guides/failover-times.md", &short_form(&rows))?,
+        Page::read("../../docs/guides/failover.md", &short_form(&rows))?,
     ])
 }
 
