@@ -33,7 +33,7 @@ impl Config {
             peers.balancers.sort();
         }
         let mut file = config.to_toml_table();
-        use_words_of_0_3(&mut file);
+        use_earlier_defaults(&mut file);
         let mut digests = BTreeMap::new();
         let mut add = |name: String, value: Option<Value>, secrets: &Secrets| {
             let mut table = Table::from_iter(value.map(|value| ("part".to_owned(), value)));
@@ -67,8 +67,9 @@ impl Config {
     }
 }
 
-/// Writes the defaults as 0.3.0 did, so that an upgrade of one balancer causes no warning.
-fn use_words_of_0_3(file: &mut Table) {
+/// Writes the defaults as earlier releases did, so that an upgrade of one balancer changes no digest.
+/// `tests/digests.rs` fails if a new or changed default is missing here.
+fn use_earlier_defaults(file: &mut Table) {
     let kinds = file
         .iter_mut()
         .filter(|(kind, _)| matches!(kind.as_str(), "pool" | "service"));
@@ -83,11 +84,26 @@ fn use_words_of_0_3(file: &mut Table) {
         for (key, value) in keys.iter_mut() {
             match (key.as_str(), value.as_str()) {
                 ("quiet_time", Some("auto")) => *value = "50ms".into(),
-                ("check", _) => _ = value.as_table_mut().map(|check| check.remove("keep_alive")),
+                ("check", _) => use_earlier_defaults_of_check(value),
                 ("on_change", Some("move-idle")) => *value = "move".into(),
                 _ => {}
             }
         }
+    }
+}
+
+fn use_earlier_defaults_of_check(check: &mut Value) {
+    /// What the last query of the system `postgresql` has gained since 0.6.0.
+    const NEW_CONDITION: &str = " WHERE status IS DISTINCT FROM 'connecting'";
+
+    let Some(keys) = check.as_table_mut() else {
+        return;
+    };
+    keys.remove("keep_alive");
+    keys.retain(|key, value| (key, value.as_bool()) != ("space_failures", Some(false)));
+    let queries = keys.get_mut("query").and_then(Value::as_array_mut);
+    if let Some(Value::String(query)) = queries.and_then(|queries| queries.last_mut()) {
+        *query = query.replace(NEW_CONDITION, "");
     }
 }
 
@@ -150,6 +166,7 @@ mod tests {
             (&in_order, &swapped, &[]),
             ("\"any\"", "\"any\"\nretries = 1", &["service.s"]),
             ("10.0.0.2:80", "10.0.0.2:81", &["pool.p"]),
+            ("\"OK\"", "\"OK\", space_failures = true", &["pool.p"]),
             ("10.0.0.6", "10.0.0.7", &["peers"]),
         ] {
             assert_eq!(differences(FILE, from, to), expected, "{to}");
