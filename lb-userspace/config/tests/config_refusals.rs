@@ -74,14 +74,14 @@ fn all_problems_are_listed_in_file_order() {
         .replace("connections = 1000", "connections = \"many\"")
         .replace("\"10.0.0.11:8081\"", "\"10.0.0.11\"")
         .replace("route = \"leader\"", "route = \"leadr\"")
-        .replace("algorithm", "algo");
+        .replace("algorithm", "algoritm");
     assert_eq!(
         problems(&text),
         [
             r#"4:15: connections: expected an integer, found a string"#,
             r#"12:28: address: "10.0.0.11" has no port; write "10.0.0.11:PORT""#,
             r#"18:9: route: unknown value "leadr"; did you mean "leader"?"#,
-            r#"23:1: unknown key "algo" in service "kv-read"; known: "listen", "server_port", "pool", "route", "replica", "algorithm", "affinity", "failback", "mode", "local_clients", "proxy_fallback", "max_connections", "on_no_target", "on_full", "queue_timeout", "full_queue_timeout", "queue_when", "max_queue", "retries", "source", "allow", "deny", "accept_proxy", "on_change", "on_down", "drain_timeout", "quiet_time", "idle_timeout", "on_idle""#,
+            r#"23:1: unknown key "algoritm" in service "kv-read"; did you mean "algorithm"?"#,
         ]
     );
 }

@@ -1,5 +1,6 @@
 //! Tests `system`, and the short forms of servers and listeners.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
@@ -63,6 +64,32 @@ fn the_manual_lists_each_system() {
         let row = format!("| `{}` |", system.name);
         assert!(manual.contains(&row), "{row}");
     }
+}
+
+/// The chart cannot read the files of the systems, because Helm only reads files inside of a chart.
+#[test]
+fn the_helm_chart_lists_each_system_and_alias_with_its_port() {
+    let mut ports = BTreeMap::new();
+    for system in System::all() {
+        for name in system.aliases.iter().chain([&system.name]) {
+            ports.insert(name.as_str(), system.port().unwrap());
+        }
+    }
+
+    let file = include_str!("../../../deploy/helm/lb/ports.yaml");
+    let listed: Vec<&str> = file.lines().filter(|line| !line.starts_with('#')).collect();
+    let lines = ports.iter().map(|(name, port)| format!("{name}: {port}"));
+    assert_eq!(listed, Vec::from_iter(lines), "deploy/helm/lb/ports.yaml");
+
+    let schema = include_str!("../../../deploy/helm/lb/values.schema.json");
+    let schema: serde_json::Value = serde_json::from_str(schema).unwrap();
+    // The empty name is for a chart with a whole lb.toml.
+    let names: Vec<&str> = [""].into_iter().chain(ports.into_keys()).collect();
+    assert_eq!(
+        schema["properties"]["system"]["enum"],
+        json!(names),
+        "deploy/helm/lb/values.schema.json"
+    );
 }
 
 #[test]
