@@ -225,6 +225,15 @@ fn version_names_the_build_apart_from_the_number() {
 }
 
 #[test]
+fn help_starts_with_an_example_and_with_setting_up() {
+    let output = lb(examples(), &["--help"]);
+    let help = text(&output.stdout);
+    let paragraphs: Vec<&str> = help.split("\n\n").collect();
+    assert!(paragraphs[2].starts_with("Example:\n  lb init "), "{help}");
+    assert!(paragraphs[3].starts_with("Set up:\n  init "), "{help}");
+}
+
+#[test]
 fn help_names_the_exit_codes() {
     let output = lb(examples(), &["--help"]);
     assert!(text(&output.stdout).contains("3  no agent answers on the socket"));

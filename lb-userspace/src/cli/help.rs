@@ -2,8 +2,12 @@
 
 use clap::Command;
 
-/// The commands by their purpose, the most used first.
+/// The commands by their purpose, in the order in which a new user needs them.
 const GROUPS: [(&str, &[&str]); 5] = [
+    (
+        "Set up",
+        &["init", "run", "check", "reload", "import", "try"],
+    ),
     (
         "See what happens",
         &[
@@ -25,21 +29,24 @@ const GROUPS: [(&str, &[&str]); 5] = [
         ],
     ),
     (
-        "Set up",
-        &["try", "init", "import", "check", "run", "reload"],
-    ),
-    (
         "Repair",
         &["accept", "reset", "state", "forget", "detach", "report"],
     ),
     ("Other", &["version", "pages"]),
 ];
 
-/// Returns `lb` with its commands in groups, which clap cannot do itself.
+/// The first steps. They stand before the commands, whose list is longer than a small terminal.
+const EXAMPLE: &str = "  lb init raft://n1:8081,n2:8081,n3:8081 > lb.toml    # ask the nodes
+  lb run lb.toml    # writes on port 5000, reads on port 5001
+  lb status         # in another terminal: which node leads
+";
+
+/// Returns `lb` with an example, and with its commands in groups, which clap cannot do itself.
 pub(super) fn with_groups(lb: Command) -> Command {
     let styles = lb.get_styles();
     let (header, literal) = (styles.get_header(), styles.get_literal());
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    template += &format!("\n{header}Example:{header:#}\n{EXAMPLE}");
     for (title, names) in GROUPS {
         template += &format!("\n{header}{title}:{header:#}\n");
         for name in names {
