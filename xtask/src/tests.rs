@@ -287,7 +287,7 @@ fn dead_link(source: &Source) -> Vec<String> {
 }
 
 /// Returns the link target of a heading, or an empty string if the line is not a heading.
-fn anchor(line: &str) -> String {
+pub fn anchor(line: &str) -> String {
     let Some((_, heading)) = line.split_once("# ").filter(|_| line.starts_with('#')) else {
         return String::new();
     };

@@ -1,15 +1,18 @@
 //! `/manual/`: the manual of this release. It is part of the program, so it needs no internet
 //! access.
 
+mod moves;
+
 use std::sync::OnceLock;
 
 use axum::Router;
-use axum::extract::Path;
+use axum::extract::{Path, RawQuery};
 use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd, html};
 
+use self::moves::Moves;
 use super::AppState;
 use super::page::CONTENT_SECURITY_POLICY;
 use crate::operator::admin::routes::ApiError;
@@ -39,7 +42,16 @@ pub(super) fn routes() -> Router<AppState> {
     Router::new().route("/manual/{*page}", get(page))
 }
 
-async fn page(Path(name): Path<String>) -> Result<Response, ApiError> {
+async fn page(Path(name): Path<String>, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
+    respond(Moves::OF_MANUAL, &name, query.as_deref())
+}
+
+/// Returns the page `name`, or a redirect if the page has moved.
+fn respond(moves: Moves, name: &str, query: Option<&str>) -> Result<Response, ApiError> {
+    if let Some(url) = moves.redirect(name) {
+        // A browser would remember a permanent redirect, also after a downgrade.
+        return Ok(Redirect::temporary(&url).into_response());
+    }
     let found = pages().iter().find(|(path, _)| name_of(path) == name);
     let (path, text) = found.ok_or_else(|| {
         let reason = "the manual has no such page; it begins at /manual/README.md".to_owned();
@@ -49,7 +61,8 @@ async fn page(Path(name): Path<String>) -> Result<Response, ApiError> {
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
         (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
     ];
-    Ok((headers, to_html(path, text)).into_response())
+    let html = to_html(path, text, &moves.hidden_links(name, query));
+    Ok((headers, html).into_response())
 }
 
 /// Returns the part of a page's URL that follows `/manual/`.
@@ -63,8 +76,8 @@ fn url_of_manual(path: &str) -> String {
     "../".repeat(name_of(path).matches('/').count())
 }
 
-/// Converts a page from Markdown.
-fn to_html(path: &str, text: &str) -> String {
+/// Converts a page from Markdown, and appends the HTML `hidden_links`.
+fn to_html(path: &str, text: &str, hidden_links: &str) -> String {
     let mut events: Vec<Event<'_>> = Vec::new();
     let mut heading = None;
     let mut keeps_link = false;
@@ -102,11 +115,12 @@ fn to_html(path: &str, text: &str) -> String {
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <title>Manual of lb</title>\n<link rel=\"stylesheet\" href=\"{manual}../page/manual.css\">\n\
+         <script type=\"module\" src=\"{manual}../page/manual.js\"></script>\n\
          </head>\n<body>\n\
          <p><a href=\"{manual}../\">Status</a> · <a href=\"{manual}README.md\">Manual</a></p>\n",
     );
     html::push_html(&mut page, events.into_iter());
-    page + "</body>\n</html>\n"
+    page + hidden_links + "</body>\n</html>\n"
 }
 
 /// Returns the URL for a link on the page `path`, or `None` if the link leads to a file of the
@@ -166,7 +180,7 @@ mod tests {
         install_for_tests();
         let pages = pages()
             .iter()
-            .map(|(path, text)| (name_of(path), to_html(path, text)));
+            .map(|(path, text)| (name_of(path), to_html(path, text, "")));
         let pages: BTreeMap<&str, String> = pages.collect();
         let mut links = 0;
         for (name, html) in &pages {
@@ -186,6 +200,26 @@ mod tests {
             }
         }
         assert!(links > 100, "{links}");
+    }
+
+    #[tokio::test]
+    async fn an_old_address_leads_to_the_current_page_and_heading() {
+        install_for_tests();
+        let moves = Moves("a/old.md reference/cli.md\na/old.md#x README.md#y");
+        let redirect = respond(moves, "a/old.md", None).ok().unwrap();
+        assert_eq!(redirect.status(), StatusCode::TEMPORARY_REDIRECT);
+        let location = redirect.headers()[header::LOCATION].to_str().unwrap();
+        let (name, query) = location.split_once('?').unwrap();
+        let name = name.strip_prefix("../").unwrap();
+        let page = respond(moves, name, Some(query)).ok().unwrap();
+        let html = axum::body::to_bytes(page.into_body(), usize::MAX).await;
+        let html = String::from_utf8(html.unwrap().into()).unwrap();
+        for part in [
+            r#"src="../../page/manual.js""#,
+            r##"data-old-fragment="#x" href="../README.md#y""##,
+        ] {
+            assert!(html.contains(part), "{part}");
+        }
     }
 
     #[test]
