@@ -120,6 +120,20 @@ pub const ACTIONLINT: Server = Server {
     programs: &["actionlint"],
 };
 
+/// mdBook, which builds the manual as a web site.
+pub const MDBOOK: Server = Server {
+    packages: &["mdbook"],
+    version: "0.5.2",
+    programs: &["mdbook"],
+};
+
+/// lychee, which checks the links of that site.
+pub const LYCHEE: Server = Server {
+    packages: &["lychee"],
+    version: "0.23.0",
+    programs: &["lychee"],
+};
+
 /// What the suite `containers` needs.
 pub const CONTAINER_TOOLS: [Server; 4] = [
     Server {
@@ -204,6 +218,23 @@ pub fn create_command(environment: &Path) -> Result<Command> {
 }
 
 impl Server {
+    /// Returns the path of the first program. If it is missing, installs it in `directory`, which needs
+    /// no root. Without `micromamba`, returns a program that the user has installed.
+    pub fn find_or_install(&self, directory: &Path) -> Result<PathBuf> {
+        let program = self.programs[0];
+        for root in [Path::new(ROOT), directory] {
+            if self.is_installed(root) {
+                return Ok(root.join("bin").join(program));
+            }
+        }
+        if which("micromamba").is_none() {
+            let fix = format!("install its version {}, or micromamba", self.version);
+            return which(program).with_context(|| format!("{program} is missing; {fix}"));
+        }
+        self.install(directory)?;
+        Ok(directory.join("bin").join(program))
+    }
+
     fn name(&self) -> String {
         format!("{}-{}", self.packages[0], self.version)
     }
@@ -224,7 +255,8 @@ impl Server {
     }
 
     fn install(&self, root: &Path) -> Result<()> {
-        ensure!(is_root(), "only root can install it in {ROOT}");
+        let has_access = is_root() || !root.starts_with(ROOT);
+        ensure!(has_access, "only root can install it in {ROOT}");
         fs::create_dir_all(root)?;
         // All clones on a machine share the directory.
         let lock = File::create(root.join("lock"))?;
@@ -233,7 +265,8 @@ impl Server {
             return Ok(());
         }
         let mut create = create_command(&root.join(self.name()))?;
-        step(format!("installing {} in {ROOT}", self.name()), || {
+        let description = format!("installing {} in {}", self.name(), root.display());
+        step(description, || {
             let pinned = |package| format!("{package}=={}", self.version);
             run_command(create.args(self.packages.iter().map(pinned)))?;
             self.create_links(root)

@@ -8,6 +8,7 @@ mod ansible;
 mod architecture;
 mod arm64;
 mod bench;
+mod book;
 mod build;
 mod chaos;
 mod clean_debian;
@@ -84,6 +85,8 @@ enum Command {
     Simulate(simulate::Options),
     /// Rewrite the generated parts of the reference, and the JSON Schema
     Docs,
+    /// Build the manual as a web site with a search, in target/book/html; installs mdBook
+    Book,
     /// Take the manual's screenshots of the web page: with a healthy cluster, and with failures
     Screenshots,
     /// Check format, lints and docs, without changing any source file
@@ -122,6 +125,7 @@ fn dispatch(command: Command) -> anyhow::Result<()> {
         Command::Chaos(options) => chaos::run(&workspace, &options),
         Command::Simulate(options) => simulate::run(&workspace, &options),
         Command::Docs => docs::generate(&workspace),
+        Command::Book => book::run(&workspace),
         Command::Screenshots => screenshots::take(&workspace),
         Command::Verify => verify::verify(&workspace),
         Command::Fix => verify::fix(&workspace),

@@ -99,7 +99,7 @@ impl Workspace {
 
     /// Returns a directory for generated files: `kernels` (with the tools to boot them),
     /// `monitoring` (tools for HAProxy), `herd7`, `released` (builds of earlier commits), `package`,
-    /// `bench`, `chaos`, or Debian's name of an architecture (packages for it).
+    /// `bench`, `chaos`, `book`, `book-tools`, or Debian's name of an architecture (packages for it).
     pub fn output_directory(&self, name: &str) -> PathBuf {
         self.root.join("target").join(name)
     }

@@ -143,6 +143,8 @@ fn download(workspace: &Workspace, suites: &BTreeSet<Suite>) -> Result<()> {
             conda::TAPLO,
             conda::CARGO_DENY,
             conda::ACTIONLINT,
+            conda::MDBOOK,
+            conda::LYCHEE,
         ]);
         monitoring::prepare(workspace);
         if lb_toolchain::which("herd7").is_none() {

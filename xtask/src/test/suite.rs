@@ -24,7 +24,7 @@ pub enum Suite {
     /// the examples with real databases, keepalived and BIRD; comparisons with HAProxy and nginx
     #[value(alias = "examples")]
     Servers,
-    /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, Kubernetes schemas, Helm, ansible-lint, Taplo, herd7, cargo-deny, actionlint
+    /// the web page in Chromium, Prometheus, HAProxy's monitoring tools, Kubernetes schemas, Helm, ansible-lint, Taplo, herd7, cargo-deny, actionlint, the links of the book
     Tools,
     /// the Debian package, the RPM, the tarball and the systemd units
     Package,
@@ -69,11 +69,12 @@ impl Suite {
         })
     }
 
-    /// Returns the suite of a test in another binary. Those of `endurance` also have `#[ignore]`, so
-    /// that a plain `cargo test` is quick.
+    /// Returns the suite of a test in another binary. Those of `endurance` and `tools` also have
+    /// `#[ignore]`, so that a plain `cargo test` is quick and needs no other programs.
     pub fn of_other_test(name: &str) -> Self {
-        let is_long = modules(name).any(|module| Self::of_module(module) == Some(Self::Endurance));
-        if is_long { Self::Endurance } else { Self::Unit }
+        let mut suites = modules(name).filter_map(Self::of_module);
+        let suite = suites.find(|suite| matches!(suite, Self::Endurance | Self::Tools));
+        suite.unwrap_or(Self::Unit)
     }
 
     fn of_module(module: &str) -> Option<Self> {
@@ -168,5 +169,6 @@ mod tests {
         }
         assert_eq!(Suite::of_other_test("servers::tests::x"), Suite::Unit);
         assert_eq!(Suite::of_other_test("a::endurance::x"), Suite::Endurance);
+        assert_eq!(Suite::of_other_test("book::tests::tools::x"), Suite::Tools);
     }
 }
