@@ -19,7 +19,7 @@ use crate::forwarding::idle_ends;
 use crate::pair::hosts::{HOSTS, Hosts, Session};
 
 /// The commit of the last release.
-pub const LAST: &str = "3a2c6c33";
+pub const LAST: &str = "2ab8b39a";
 /// The commit of release 0.1.0.
 pub const FIRST: &str = "27bc59c4";
 /// Number of copies of a real connection in the tables.
@@ -124,6 +124,29 @@ mod upgrade {
     fn an_upgrade_from_the_last_release_loses_no_connection_and_refuses_none() {
         upgrade_from(LAST);
     }
+
+    #[test]
+    fn sessions_survive_moves_of_the_vip_to_and_from_the_last_release() {
+        privileged!();
+        let Some(released) = built_file(LAST, "") else {
+            return;
+        };
+        let mut hosts = Hosts::start(Hook::Tc, Family::V4, "nat");
+        let old = &mut hosts.balancers[0];
+        old.terminate().unwrap();
+        old.set_program(released);
+        old.start_process().unwrap();
+        (0..HOSTS).for_each(|index| hosts.wait_until_connected(index));
+
+        let mut sessions = Vec::new();
+        for (active, next) in [(0, 1), (1, 0)] {
+            hosts.move_vip(active);
+            sessions.extend(hosts.open_to_each(hosts.lab.client()));
+            hosts.wait_for_connections(&[next], sessions.len());
+            hosts.move_vip(next);
+            sessions.iter_mut().for_each(Session::assert_works);
+        }
+    }
 }
 
 mod old_upgrades {
@@ -155,6 +178,11 @@ mod old_upgrades {
     #[test]
     fn an_upgrade_from_b3d5f108_loses_no_connection_and_refuses_none() {
         upgrade_from("b3d5f108");
+    }
+
+    #[test]
+    fn an_upgrade_from_3a2c6c33_loses_no_connection_and_refuses_none() {
+        upgrade_from("3a2c6c33");
     }
 
     /// The flows of this release have no acknowledgment numbers, and its IPv6 table has no room for them.
