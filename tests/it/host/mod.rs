@@ -11,7 +11,7 @@ mod listeners;
 mod nics;
 mod ordinary_user;
 mod own_cgroup;
-mod path_check;
+pub mod path_check;
 mod pid_namespace;
 mod pins;
 mod predecessors;

@@ -27,7 +27,7 @@ fn vip_as_source(family: Family) -> String {
 }
 
 /// Lets the servers see the VIP, and allows the proxy.
-fn send_from_vip(configuration: &mut Configuration) {
+pub fn send_from_vip(configuration: &mut Configuration) {
     configuration.interfaces.clear();
     configuration.top = vip_as_source(configuration.family);
 }
@@ -40,7 +40,7 @@ fn filter(lab: &Lab, node: usize, rule: &str) {
 }
 
 /// Lets a node apply `verdict` to the new connections from the VIP.
-fn refuse_vip(lab: &Lab, family: Family, node: usize, verdict: &str) {
+pub fn refuse_vip(lab: &Lab, family: Family, node: usize, verdict: &str) {
     let version = if family == Family::V4 { "ip" } else { "ip6" };
     let rule = format!("{version} saddr {} ct state new {verdict}", family.vip());
     filter(lab, node, &rule);

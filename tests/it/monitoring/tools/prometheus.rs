@@ -17,6 +17,7 @@ use lb_tests::{http, privileged};
 use serde_json::Value;
 
 use crate::fixture::{Site, WAIT_TIMEOUT};
+use crate::host::path_check::{refuse_vip, send_from_vip};
 
 /// Prometheus's address in the balancer's namespace.
 const PROMETHEUS: ([u8; 4], u16) = ([127, 0, 0, 1], 9090);
@@ -83,7 +84,7 @@ struct Monitoring {
 
 impl Monitoring {
     fn start() -> Self {
-        let site = Site::start(|_| {});
+        let site = Site::start(send_from_vip);
         let lab = &site.lab;
         let run_directory = lab.run_directory();
         let file = run_directory.join("prometheus.yml");
@@ -168,6 +169,10 @@ fn the_alerts_and_the_dashboard_work_with_real_metrics() {
         .unwrap();
     monitoring.connect();
     monitoring.wait_for_result("lb_server_leader{server=\"n2\"} == 1");
+    // The failed server returns with a firewall that lacks the VIP.
+    refuse_vip(&monitoring.site.lab, address::Family::V4, 3, "drop");
+    monitoring.site.start_server(3);
+    monitoring.wait_for_result("ALERTS{alertname=\"LbPathBroken\",server=\"n3\"}");
 
     let dashboard = fs::read(deploy_file("grafana/lb.json")).unwrap();
     let dashboard: Value = serde_json::from_slice(&dashboard).unwrap();
