@@ -1,5 +1,5 @@
-//! `cargo xtask screenshots` builds and runs this program. It starts a lab with clients and takes
-//! screenshots of the web page.
+//! `cargo xtask screenshots` builds and runs this program. It starts a lab with clients and the
+//! README's configuration, and takes screenshots of the web page.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,13 +8,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser;
+use lb_tests::balancer::Balancer;
 use lb_tests::browser::{Browser, ColorScheme};
-use lb_tests::deployment::Deployment;
-use lb_tests::lab::{Spec, address};
+use lb_tests::cluster::{API_PORT, HEALTH_PORT, RaftCluster};
+use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::{interruption, pause};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
+const README: &str = include_str!("../../../README.md");
+/// The ports of the README's services.
+const WRITE_PORT: u16 = 5000;
+const READ_PORT: u16 = 5001;
+const NODES: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Time with traffic before the first screenshot. It fills the charts, which show five minutes.
 const WARM_UP: Duration = Duration::from_mins(5);
@@ -47,21 +53,27 @@ fn main() -> ExitCode {
 }
 
 fn run(directory: &Path) -> Result<()> {
-    let mut deployment = Deployment::start(&Spec::for_test(3))?;
-    let (lab, client) = (&deployment.lab, deployment.lab.client());
-    let mut browser = Browser::start(lab, lab.balancer())?;
+    let lab = Lab::new(&Spec::for_test(NODES))?;
+    let mut cluster = RaftCluster::start(&lab)?;
+    cluster.wait_until_settled(TIMEOUT)?;
+    let mut balancer = Balancer::with_configuration(&lab, &file_of_readme()?)?;
+    balancer.start_process()?;
+    balancer.wait_for_status("both services", TIMEOUT, |status| {
+        !status.targets("write").is_empty() && status.targets("read").len() == NODES - 1
+    })?;
+    let mut browser = Browser::start(&lab, lab.balancer())?;
     browser.open("http://127.0.0.1:8404/")?;
     let clients = [
-        SteadyLoad::start(client, address::READ, 2),
-        SteadyLoad::start(client, address::WRITE, 1),
+        SteadyLoad::start(lab.client(), (address::BALANCER, READ_PORT), 2),
+        SteadyLoad::start(lab.client(), (address::BALANCER, WRITE_PORT), 1),
     ];
     pause(WARM_UP / 2);
     check_load(&clients)?;
     // Cause a failover, so that the charts and the timeline have an event.
-    let leader = deployment.cluster.wait_for_leader(None, TIMEOUT)?;
-    deployment.cluster.kill(leader)?;
-    deployment.cluster.wait_for_leader(Some(leader), TIMEOUT)?;
-    deployment.cluster.start_node(leader)?;
+    let leader = cluster.wait_for_leader(None, TIMEOUT)?;
+    cluster.kill(leader)?;
+    cluster.wait_for_leader(Some(leader), TIMEOUT)?;
+    cluster.start_node(leader)?;
     pause(WARM_UP / 2);
     check_load(&clients)?;
     let is_healthy = "document.getElementById('summary').dataset.urgency === 'well'";
@@ -73,10 +85,10 @@ fn run(directory: &Path) -> Result<()> {
         [ColorScheme::Light, ColorScheme::Dark],
     )?;
 
-    let leader = deployment.cluster.wait_for_leader(None, TIMEOUT)?;
-    deployment.cluster.kill(leader)?;
-    let next_leader = deployment.cluster.wait_for_leader(Some(leader), TIMEOUT)?;
-    deployment.cluster.kill(next_leader)?;
+    let leader = cluster.wait_for_leader(None, TIMEOUT)?;
+    cluster.kill(leader)?;
+    let next_leader = cluster.wait_for_leader(Some(leader), TIMEOUT)?;
+    cluster.kill(next_leader)?;
     pause(OUTAGE_TIME);
     browser.wait_until(
         TIMEOUT,
@@ -96,6 +108,22 @@ fn run(directory: &Path) -> Result<()> {
         bail!("the browser reports errors: {errors:?}");
     }
     Ok(())
+}
+
+/// Returns the README's configuration, with the addresses of the lab's nodes.
+fn file_of_readme() -> Result<String> {
+    let (_, rest) = README
+        .split_once("```toml\n")
+        .context("no file in the README")?;
+    let (file, _) = rest.split_once("```").context("the file has no end")?;
+    // The sample cluster has its role on a port of its own.
+    let mut file = file.replace("role.", &format!("check.port = {HEALTH_PORT}\nrole."));
+    for id in 1..=NODES {
+        let address = address::node(id);
+        let server = format!(r#"{{ name = "n{id}", address = "{address}:{API_PORT}" }}"#);
+        file = file.replace(&format!(r#""n{id}:{API_PORT}""#), &server);
+    }
+    Ok(file)
 }
 
 /// Checks that all clients still connect. This also keeps them running: a `SteadyLoad` stops by
