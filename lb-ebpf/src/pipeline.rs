@@ -24,7 +24,7 @@ use crate::packet::Hook;
 use crate::policy::Policy;
 use crate::replicate::has_peer;
 use crate::tables::{AddressFamily, Maps};
-use crate::{admission, firewall, kernel, log, report};
+use crate::{admission, firewall, kernel, log, probe, report};
 
 // Results of `fast_path_or_parse` that are not return codes.
 /// The packet is parsed into its context, and the full policy must decide.
@@ -174,9 +174,17 @@ where
     }
     let ifindex = match context.verdict.reason {
         reason if !has_only_segments::<P>() && refusals != 0 && reason.is_forwarded() => {
-            forward_refusal::<A, P>(packet, context)
+            let ifindex = forward_refusal::<A, P>(packet, context);
+            if count_icmp(&context.verdict) {
+                A::send_event();
+            }
+            ifindex
         }
-        Reason::NotTcp if !has_only_segments::<P>() => translate::<A, P>(packet, context),
+        Reason::NotTcp if !has_only_segments::<P>() => {
+            let ifindex = translate::<A, P>(packet, context);
+            count_icmp(&context.verdict);
+            ifindex
+        }
         _ => apply_verdict::<A, P>(packet, context),
     };
     if has_peer() && refusals == 0 && context.has_tag() {
@@ -389,6 +397,9 @@ fn apply_edit<A: AddressFamily, P: Hook>(packet: &mut P, context: &mut PacketCon
 fn apply_verdict<A: AddressFamily, P: Hook>(packet: &mut P, context: &mut PacketContext<A>) -> u32 {
     let partial = packet.partial_checksum();
     let ifindex = datapath::apply_verdict(packet, context, partial);
+    if context.verdict.reason == Reason::Established {
+        probe::note_handshake(context.verdict.target);
+    }
     if report::count_policy_verdict(&context.verdict) {
         A::send_event();
     }
@@ -422,19 +433,19 @@ fn forward_refusal<A: AddressFamily, P: Hook>(
     packet: &mut P,
     context: &mut PacketContext<A>,
 ) -> u32 {
-    let ifindex = icmp::forward_error(packet, context);
-    if report::count_policy_verdict(&context.verdict) {
-        A::send_event();
-    }
-    ifindex
+    icmp::forward_error(packet, context)
+}
+
+/// Same as [`report::count_policy_verdict`]. ICMP errors are rare, so they share one copy of its code.
+#[inline(never)]
+fn count_icmp(verdict: &Verdict) -> bool {
+    report::count_policy_verdict(verdict)
 }
 
 #[inline(never)]
 fn translate<A: AddressFamily, P: Hook>(packet: &mut P, context: &mut PacketContext<A>) -> u32 {
     packet.pull_headers();
-    let ifindex = icmp::translate(packet, &Maps, context);
-    report::count_event(&context.verdict);
-    ifindex
+    icmp::translate(packet, &Maps, context)
 }
 
 #[inline(always)]

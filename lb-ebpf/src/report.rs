@@ -13,7 +13,7 @@ use lb_common::wire::eth::EthernetHeader;
 use crate::maps::{
     CpuVariable, EVENTS, SERVICE_VERDICTS, TARGET_COUNTERS, TARGET_RESETS, TARGET_TRAFFIC, VERDICTS,
 };
-use crate::{admission, kernel, probe};
+use crate::{admission, kernel};
 
 /// Counts a verdict on a frame of `length` bytes. Only bytes from the IP header on are counted.
 #[inline(always)]
@@ -94,10 +94,7 @@ pub fn count_event(verdict: &Verdict) {
     let counters = unsafe { &mut *counters };
     match verdict.reason {
         Reason::Opened | Reason::Redispatched => counters.opened += 1,
-        Reason::Established => {
-            counters.established += 1;
-            probe::note_handshake(verdict.target);
-        }
+        Reason::Established => counters.established += 1,
         Reason::BackendRefused | Reason::RefusalWithheld => counters.refused += 1,
         Reason::CutOff => counters.cut_off += 1,
         _ => {}

@@ -653,12 +653,13 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn set_answer(&self, entry: &MapRef<HalfOpenFlow<A>>, _: &FlowKey<A>, server_sequence: u32) {
+        let progress = entry.progress.with(Progress::ANSWERED);
         let reply = entry.0.cast_mut();
         // SAFETY: the entry was found in this run of the program, so its memory is not freed. For
         // other CPUs, see `update_half_open`.
         unsafe {
             (&raw mut (*reply).server_sequence).write_volatile(server_sequence);
-            (&raw mut (*reply).progress).write_volatile(Progress::ANSWERED);
+            (&raw mut (*reply).progress).write_volatile(progress);
         }
     }
 

@@ -140,6 +140,11 @@ pub trait Packet {
     /// Inserts `header` before the network header. `header` must itself begin with a network header
     /// of the same address family.
     fn prepend<T: Pod>(&mut self, header: &T) -> Option<()>;
+    /// Returns false if the program was loaded without the code for tunnels.
+    #[inline(always)]
+    fn can_encapsulate() -> bool {
+        true
+    }
     /// Encapsulates the packet in another one, with the header `outer`.
     #[inline(always)]
     fn encapsulate<N: NetworkHeader>(&mut self, outer: &N) -> Option<()> {

@@ -49,6 +49,9 @@ impl<A: Address> Tunnel<A> {
 /// Encapsulates a packet for this tunnel.
 #[inline(always)]
 pub fn encapsulate<A: Address, P: Packet>(packet: &mut P, tunnel: &Tunnel<A>) -> Option<()> {
+    if !P::can_encapsulate() {
+        return None;
+    }
     let (_, inner) = packet.window::<A::Header>()?;
     let length = inner.packet_length() as u16;
     let outer = A::Header::new(

@@ -238,7 +238,7 @@ pub fn prepare_rewrite<A: Address, T: Tables<A>>(
     if context.verdict.reason.is_forwarded()
         && let Some(target) = tables.target(context.half_open.flow.target())
     {
-        context.verdict.reason = set_rewrite(context, &target, context.verdict.reason);
+        context.verdict.reason = set_rewrite(tables, context, &target, context.verdict.reason);
         if !context.verdict.reason.is_forwarded() {
             return 0;
         }
@@ -266,7 +266,8 @@ pub fn prepare_rewrite<A: Address, T: Tables<A>>(
 /// Sets how the packet is rewritten, according to the flow in its context. Returns `reason`, or the
 /// reason why the packet cannot be forwarded.
 #[inline(always)]
-pub fn set_rewrite<A: Address>(
+pub fn set_rewrite<A: Address, T: Tables<A>>(
+    tables: &T,
     context: &mut PacketContext<A>,
     target: &Target<A>,
     reason: Reason,
@@ -275,7 +276,8 @@ pub fn set_rewrite<A: Address>(
     if segment.hops <= 1 && target.mode() != Mode::Local {
         return Reason::TtlExpired;
     }
-    if target.mode() == Mode::Ipip && flow.direction() == Direction::Forward {
+    if tables.has_tunnels() && target.mode() == Mode::Ipip && flow.direction() == Direction::Forward
+    {
         context.tunnel = Tunnel::to(target);
         if context.tunnel.is_too_small_for(segment.length) {
             context.exceeded_mtu = context.tunnel.inner_mtu().into();

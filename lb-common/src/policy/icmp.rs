@@ -113,7 +113,7 @@ fn translation_verdict<A: Address, P: Packet, T: Tables<A>>(
     if tables.generation(flow.target()) != flow.generation {
         return None;
     }
-    let reason = set_rewrite(context, &target, Reason::IcmpTranslated);
+    let reason = set_rewrite(tables, context, &target, Reason::IcmpTranslated);
     matches!(reason, Reason::IcmpTranslated | Reason::TtlExpired)
         .then(|| Verdict::for_flow(reason, &context.half_open.flow, &target))
 }

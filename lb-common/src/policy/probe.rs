@@ -64,10 +64,7 @@ pub fn record_probe_answer<A: Address, T: Tables<A>>(
     if !entry.is_probe() || entry.server_sequence != segment.acknowledgment {
         return false;
     }
-    // The copy is in the context, because the kernel's stack is too small for it.
-    context.half_open = *entry;
-    context.half_open.progress = Progress::ABANDONED.with(Progress::ANSWERED);
-    tables.update_half_open(&segment.key, &context.half_open);
+    tables.set_answer(&entry, &segment.key, entry.server_sequence);
     context.verdict = Verdict::without_service(Reason::Probe);
     true
 }

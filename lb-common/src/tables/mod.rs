@@ -258,13 +258,13 @@ pub trait Tables<A: Address>: SharedTables + Selection<A> {
     fn insert_half_open(&self, key: &FlowKey<A>, pending: &HalfOpenFlow<A>) -> Inserted;
     /// Changes an entry of PENDING; no-op if it does not exist.
     fn update_half_open(&self, key: &FlowKey<A>, pending: &HalfOpenFlow<A>);
-    /// Stores the sequence number of the server's SYN+ACK in a reply flow without marks, and marks it
-    /// as answered. `entry` was found in PENDING under `key`.
+    /// Stores the sequence number of the server's SYN+ACK in a reply flow, and marks it as answered.
+    /// `entry` was found in PENDING under `key`.
     #[inline(always)]
     fn set_answer(&self, entry: &Self::HalfOpenEntry, key: &FlowKey<A>, server_sequence: u32) {
         let answered = HalfOpenFlow {
             server_sequence,
-            progress: Progress::ANSWERED,
+            progress: entry.progress.with(Progress::ANSWERED),
             ..**entry
         };
         self.update_half_open(key, &answered);

@@ -466,10 +466,12 @@ impl Packet for TcPacket {
     }
 
     #[inline(always)]
+    fn can_encapsulate() -> bool {
+        features::has(FeatureSet::TUNNELS)
+    }
+
+    #[inline(always)]
     fn encapsulate<N: NetworkHeader>(&mut self, outer: &N) -> Option<()> {
-        if !features::has(FeatureSet::TUNNELS) {
-            return None;
-        }
         // With these flags, the kernel knows how to divide the inner packet into segments.
         let flags = if N::ETHER_TYPE == EthernetHeader::IPV4 {
             BPF_F_ADJ_ROOM_ENCAP_L3_IPV4

@@ -16,7 +16,7 @@ use lb_common::wire::addr::Address;
 use lb_common::wire::checksum::{ChecksumForm, Sum};
 use lb_common::wire::eth::{EthernetHeader, VlanTag};
 use lb_common::wire::frame::Headers;
-use lb_common::wire::network::NetworkHeader;
+use lb_common::wire::network::NetworkHeader as _;
 use lb_common::wire::tcp::TcpOptions;
 
 use super::{Buffer as _, Frame, Hook, socket_lookup};
@@ -307,7 +307,7 @@ impl Packet for XdpPacket {
     }
 
     #[inline(always)]
-    fn encapsulate<N: NetworkHeader>(&mut self, outer: &N) -> Option<()> {
-        features::has(FeatureSet::TUNNELS).then(|| self.prepend(outer))?
+    fn can_encapsulate() -> bool {
+        features::has(FeatureSet::TUNNELS)
     }
 }
