@@ -12,7 +12,8 @@ fn every_command_has_a_man_page() {
     let read = |name: &str| fs::read_to_string(share.path().join(name)).unwrap();
 
     let help = String::from_utf8(lb().arg("help").output().unwrap().stdout).unwrap();
-    let lines = help.lines().take_while(|line| *line != "Options:");
+    let lines = help.lines().skip_while(|line| *line != "Set up:");
+    let lines = lines.take_while(|line| *line != "Options:");
     let command_names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let command_names: Vec<&str> = command_names
         .filter(|command| !command.is_empty() && *command != "help")

@@ -6,7 +6,7 @@ use std::{fs, io};
 use super::stopwatch::{Delay, Delays};
 use super::{Row, SETUPS, rows};
 
-const START: &str = "<!-- generated: behaviour -->\n";
+const START: &str = "<!-- simulated: behaviour -->\n";
 const END: &str = "<!-- end -->";
 
 /// The columns of the manual's short form.
