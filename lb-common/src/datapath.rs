@@ -104,7 +104,7 @@ pub fn fast_path<A: Address, P: Packet, T: Tables<A>>(
     };
     let (entry, target) = match established {
         Some((entry, target)) if !entry.get().needs_policy(eth.return_hop(0)) => (entry, target),
-        _ => return result_by_mac(tables, eth.destination),
+        _ => return result_by_mac(tables, &mut eth.destination),
     };
     // The mode is read for each use, like the flow below.
     let is_tunneled = || tables.has_tunnels() && target.mode() == Mode::Ipip;
@@ -158,7 +158,7 @@ fn unparsed_result<A: Address, P: Packet, T: Tables<A>>(
         Some((eth, network))
             if tables.has_peers() || tables.may_own_address(network.destination()) =>
         {
-            result_by_mac(tables, eth.destination)
+            result_by_mac(tables, &mut eth.destination)
         }
         _ => FastPath::NotForwarded(Reason::NotOurs),
     }
@@ -166,10 +166,13 @@ fn unparsed_result<A: Address, P: Packet, T: Tables<A>>(
 
 /// Returns the result for a packet that the fast path does not forward, and that may be ours.
 #[inline(always)]
-fn result_by_mac<A: Address, T: Tables<A>>(tables: &T, destination: Mac) -> FastPath {
-    if tables.is_own_mac(destination) {
+fn result_by_mac<A: Address, T: Tables<A>>(tables: &T, destination: &mut Mac) -> FastPath {
+    if let Some(own) = tables.own_mac(*destination) {
+        // Answers leave from this address. A bond in the mode `balance-alb` would also send them from
+        // the address of one port through another port, and the switch would then lose that address.
+        *destination = own;
         FastPath::NeedsPolicy
-    } else if tables.is_virtual_mac(destination) {
+    } else if tables.is_virtual_mac(*destination) {
         // The host may just have got the VIP, and would then answer with a RST.
         FastPath::NotForwarded(Reason::NotDelivered)
     } else {

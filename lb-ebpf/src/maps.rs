@@ -168,12 +168,12 @@ pub static FEATURES: Array<FeatureSet> = Array::with_max_entries(1, 0);
 /// Addresses and ports that may be ours.
 #[map]
 pub static ADDRESSES: Array<AddressFilter> = Array::with_max_entries(1, 0);
-/// Ethernet addresses of this host, as [`Mac::key`](lb_common::wire::addr::Mac::key). If the list
-/// is complete, the map also contains the key
+/// Ethernet addresses of this host, as [`Mac::key`](lb_common::wire::addr::Mac::key), each with
+/// the address from which it answers. If the list is complete, the map also contains the key
 /// [`MACS_KNOWN`](lb_common::tables::layout::MACS_KNOWN). The map is not adopted, because the agent
 /// fills it at startup.
 #[map]
-pub static MACS: HashMap<u64, u32> = HashMap::with_max_entries(MACS_CAPACITY, 0);
+pub static MACS: HashMap<u64, u64> = HashMap::with_max_entries(MACS_CAPACITY, 0);
 /// The MTUs of the NICs, each at its [`LinkMtu::index`].
 #[map]
 pub static LINK_MTUS: Array<LinkMtu> = Array::with_max_entries(LinkMtu::CAPACITY, 0);

@@ -328,7 +328,7 @@ fn fast_path_or_parse<A: AddressFamily, P: Hook>(packet: &mut P) -> i32 {
     }
     if P::follows_xdp() {
         let is_syn = packet.headers::<A>().is_some_and(|(eth, headers)| {
-            headers.tcp.flags.is_initial_syn() && Maps.is_own_mac(eth.destination)
+            headers.tcp.flags.is_initial_syn() && Maps.own_mac(eth.destination).is_some()
         });
         return match is_syn && parse::<A, P>(packet) {
             true => NEEDS_POLICY,

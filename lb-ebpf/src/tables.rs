@@ -248,19 +248,32 @@ impl SharedSelection for Maps {
     }
 }
 
+/// The result of [`uncached_own_mac`] for an address of another machine.
+const FOREIGN_MAC: u64 = u64::MAX;
+
 #[inline(never)]
-fn is_uncached_own_mac(key: u64) -> bool {
-    MACS.get_ptr(key).is_some() || MACS.get_ptr(MACS_KNOWN).is_none()
+fn uncached_own_mac(key: u64) -> u64 {
+    match copy(MACS.get_ptr(key)) {
+        Some(own) => own,
+        None if MACS.get_ptr(MACS_KNOWN).is_some() => FOREIGN_MAC,
+        None => key,
+    }
 }
 
 impl SharedTables for Maps {
     type LogEntry = LogEntry;
 
     #[inline(always)]
-    fn is_own_mac(&self, mac: Mac) -> bool {
+    fn own_mac(&self, mac: Mac) -> Option<Mac> {
         let key = mac.key();
         // A free element of the cache is 0.
-        (key != 0 && read(variables::cached_mac(key)) == key) || is_uncached_own_mac(key)
+        let is_cached = key != 0 && read(variables::cached_mac(key)) == key;
+        let own = if is_cached {
+            key
+        } else {
+            uncached_own_mac(key)
+        };
+        (own != FOREIGN_MAC).then(|| Mac::from_key(own))
     }
 
     #[inline(always)]

@@ -48,8 +48,8 @@ pub struct FakeTables<A: Copy = Ipv4> {
     pub half_open: RefCell<BTreeMap<FlowKey<A>, HalfOpenFlow<A>>>,
     /// ADDRESSES. If this is `None`, any address may be ours.
     pub addresses: Option<AddressFilter>,
-    /// MACS. If the set is empty, every frame counts as addressed to this host.
-    pub macs: BTreeSet<Mac>,
+    /// MACS. If this is empty, every frame counts as addressed to this host.
+    pub macs: BTreeMap<Mac, Mac>,
     /// LINK_MTUS, by the index of the NIC.
     pub link_mtus: BTreeMap<u32, LinkMtu>,
     /// PEER_MACS. There are other balancers if the set is not empty.
@@ -117,7 +117,7 @@ impl<A: Address> Default for FakeTables<A> {
             acknowledgments: RefCell::default(),
             half_open: RefCell::default(),
             addresses: None,
-            macs: BTreeSet::new(),
+            macs: BTreeMap::new(),
             link_mtus: BTreeMap::new(),
             peer_macs: BTreeSet::new(),
             deliveries: BTreeMap::new(),
@@ -351,8 +351,11 @@ impl<A: Address> SharedSelection for FakeTables<A> {
 impl<A: Address> SharedTables for FakeTables<A> {
     type LogEntry = Box<EndedConnection>;
 
-    fn is_own_mac(&self, mac: Mac) -> bool {
-        self.macs.is_empty() || self.macs.contains(&mac)
+    fn own_mac(&self, mac: Mac) -> Option<Mac> {
+        if self.macs.is_empty() {
+            return Some(mac);
+        }
+        self.macs.get(&mac).copied()
     }
 
     fn has_short_path(&self) -> bool {

@@ -46,7 +46,7 @@ pub fn parse_fragment<A: Address, P: Packet, T: Tables<A>>(
     segment.flags = Flags::default();
     if segment.length as usize > available
         || !tables.may_own_address(fragment.key.destination)
-        || !tables.is_own_mac(eth.destination)
+        || tables.own_mac(eth.destination).is_none()
     {
         return None;
     }

@@ -109,9 +109,10 @@ pub trait SharedTables: SharedSelection {
     /// An entry of ENDED that is being written.
     type LogEntry: DerefMut<Target = EndedConnection>;
 
-    /// Returns true if frames to this Ethernet address are for this host.
-    fn is_own_mac(&self, _mac: Mac) -> bool {
-        true
+    /// Returns the Ethernet address from which this host answers frames to `mac`, or `None` if they
+    /// are for another machine. For a port of a bond, this is the bond's address.
+    fn own_mac(&self, mac: Mac) -> Option<Mac> {
+        Some(mac)
     }
 
     /// Returns true if a macvlan of this host has this Ethernet address, as for VRRP. It only becomes

@@ -245,6 +245,7 @@ impl Mac {
     }
 
     /// The reverse of [`Self::key`].
+    #[inline(always)]
     #[must_use]
     pub const fn from_key(key: u64) -> Self {
         Self([key as u16, (key >> 16) as u16, (key >> 32) as u16])

@@ -46,7 +46,8 @@ fn assert_consistent(model: &Model) {
 fn frames_for_another_machine_are_ignored() {
     let mut model = with_one_target_in_all_slots(Setup::default());
     assert!(model.connect(0).is_some());
-    model.tables.macs = [[1; 6].into()].into();
+    let own = [1; 6].into();
+    model.tables.macs = [(own, own)].into();
     for (number, flags) in [(0, Flags::ACK), (0, Flags::RST), (1, Flags::SYN)] {
         // Client 0 has an open connection, but its frames are ignored, too.
         model.apply(&Event::Reroute(number, 7));

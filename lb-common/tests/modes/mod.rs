@@ -10,6 +10,7 @@ macro_rules! on_both_families {
     };
 }
 
+mod bonds;
 mod closing;
 mod connect;
 mod fixtures;

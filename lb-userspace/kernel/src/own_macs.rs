@@ -1,7 +1,7 @@
 //! Writes the Ethernet addresses of this host into the map MACS, so that the kernel program ignores
 //! frames for other machines.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use aya::Ebpf;
 use aya::maps::{HashMap, MapData, MapError};
@@ -19,10 +19,10 @@ pub async fn store_before_attach(ebpf: &mut Ebpf, interfaces: &[Interface]) {
     let stored = current_own_macs(interfaces).await.and_then(|macs| {
         let map = ebpf.map_mut("MACS").ok_or("there is no map MACS")?;
         let insert_all = || -> Result<(), MapError> {
-            let mut map = HashMap::<_, u64, u32>::try_from(map)?;
-            keys_of(&macs)
+            let mut map = HashMap::<_, u64, u64>::try_from(map)?;
+            entries_of(&macs)
                 .iter()
-                .try_for_each(|key| map.insert(key, 1, 0))
+                .try_for_each(|(key, own)| map.insert(key, own, 0))
         };
         insert_all().map_err(|error| error.to_string())
     });
@@ -31,24 +31,33 @@ pub async fn store_before_attach(ebpf: &mut Ebpf, interfaces: &[Interface]) {
     }
 }
 
-/// Returns the keys of MACS for these addresses.
-fn keys_of(macs: &HostMacs) -> BTreeSet<u64> {
-    let mut keys: BTreeSet<u64> = macs.own.iter().map(|mac| mac.key()).collect();
-    keys.extend(macs.macvlans.iter().map(|mac| mac.key() | MACS_VIRTUAL));
+/// Returns the entries of MACS for these addresses.
+fn entries_of(macs: &HostMacs) -> BTreeMap<u64, u64> {
+    let mut entries = BTreeMap::new();
+    for (port, bond) in &macs.bond_ports {
+        entries.insert(port.key(), bond.key());
+    }
+    // An interface that has the address of a port still answers from that address.
+    entries.extend(macs.own.iter().map(|mac| (mac.key(), mac.key())));
+    entries.extend(
+        macs.macvlans
+            .iter()
+            .map(|mac| (mac.key() | MACS_VIRTUAL, 0)),
+    );
     // If the addresses do not fit into MACS, leave it empty. Without the key `MACS_KNOWN`, the
     // kernel program accepts all frames.
-    match keys.len() < MACS_CAPACITY as usize {
-        true => drop(keys.insert(MACS_KNOWN)),
-        false => keys.clear(),
+    if entries.len() >= MACS_CAPACITY as usize {
+        return BTreeMap::new();
     }
-    keys
+    entries.insert(MACS_KNOWN, 0);
+    entries
 }
 
-/// The map MACS, its cache, and its keys.
+/// The map MACS, its cache, and its entries.
 pub struct OwnMacs {
-    map: HashMap<MapData, u64, u32>,
+    map: HashMap<MapData, u64, u64>,
     cache: Variables,
-    keys: BTreeSet<u64>,
+    entries: BTreeMap<u64, u64>,
 }
 
 impl OwnMacs {
@@ -57,9 +66,9 @@ impl OwnMacs {
     /// # Errors
     /// A map does not exist.
     pub fn open(datapath: &Datapath) -> Result<Self, OpenError> {
-        let map: HashMap<MapData, u64, u32> = datapath.reopen_typed_map("MACS")?;
+        let map: HashMap<MapData, u64, u64> = datapath.reopen_typed_map("MACS")?;
         Ok(Self {
-            keys: map.keys().flatten().collect(),
+            entries: map.iter().flatten().collect(),
             map,
             cache: datapath.reopen_typed_map("VARIABLES")?,
         })
@@ -67,28 +76,33 @@ impl OwnMacs {
 
     /// Replaces the addresses. An error is only logged.
     pub fn update(&mut self, macs: &HostMacs) {
-        if let Err(error) = self.replace(keys_of(macs)) {
+        if let Err(error) = self.replace(entries_of(macs)) {
             warn!(%error, "cannot store the Ethernet addresses of this host");
         }
     }
 
-    fn replace(&mut self, keys: BTreeSet<u64>) -> Result<(), MapError> {
-        for key in keys.difference(&self.keys) {
-            self.map.insert(key, 1, 0)?;
-        }
+    fn replace(&mut self, entries: BTreeMap<u64, u64>) -> Result<(), MapError> {
         // `MACS_KNOWN` tells the kernel program that MACS is complete, so it must be added last and
         // removed first. It is the largest key, so the sort order ensures this.
-        let removed: Vec<u64> = self.keys.difference(&keys).copied().collect();
-        for key in removed.iter().rev() {
-            self.map.remove(key)?;
-            self.cache.set(cached_mac(*key), 0)?;
+        for (key, own) in &entries {
+            if self.entries.get(key) != Some(own) {
+                self.map.insert(key, own, 0)?;
+            }
         }
-        // If several keys have the same index in the cache, the last key is cached. The kernel
-        // program finds the other keys in MACS.
-        for key in keys.range(..MACS_VIRTUAL) {
+        for (key, own) in self.entries.iter().rev() {
+            if !entries.contains_key(key) {
+                self.map.remove(key)?;
+            }
+            if entries.get(key) != Some(own) {
+                self.cache.set(cached_mac(*key), 0)?;
+            }
+        }
+        // The cache has no room for a bond's address beside that of its port. If several keys have the
+        // same index in the cache, the last key is cached. The kernel program finds the others in MACS.
+        for (key, _) in entries.iter().filter(|(key, own)| key == own) {
             self.cache.set(cached_mac(*key), *key)?;
         }
-        self.keys = keys;
+        self.entries = entries;
         Ok(())
     }
 }

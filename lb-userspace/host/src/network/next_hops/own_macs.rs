@@ -1,6 +1,6 @@
 //! Finds the Ethernet addresses at which this host receives frames.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lb_common::wire::addr::Mac;
 use rtnetlink::Handle;
@@ -12,7 +12,7 @@ use crate::network::nics::Nics;
 /// The Ethernet addresses of this host.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HostMacs {
-    /// Those of the interfaces of lb, of all interfaces with an IP address, and of the ports of bonds.
+    /// Those of the interfaces of lb, and of all interfaces with an IP address.
     ///
     /// An interface with an IP address may be a bridge or bond above our NIC, or an interface with
     /// the virtual MAC address of VRRP. Link-local addresses do not count: on the standby, the VRRP
@@ -20,6 +20,8 @@ pub struct HostMacs {
     pub own: BTreeSet<Mac>,
     /// Those of all macvlans, with or without an IP address.
     pub macvlans: BTreeSet<Mac>,
+    /// Those of the ports of bonds, each with that of its bond.
+    pub bond_ports: BTreeMap<Mac, Mac>,
 }
 
 pub(super) async fn read_own_macs(
@@ -45,7 +47,8 @@ fn find_own_macs(nics: &Nics, interfaces: &[Interface]) -> HostMacs {
         // the bond takes it over. The ports of a bridge receive nothing at their own addresses.
         if nic.is_bond {
             let ports = nic.lower.iter().filter_map(|port| nics.0.get(port));
-            macs.own.extend(ports.map(|port| port.mac));
+            macs.bond_ports
+                .extend(ports.map(|port| (port.mac, nic.mac)));
         }
     }
     macs
@@ -60,7 +63,7 @@ fn the_ports_of_a_bond_count_but_not_those_of_a_bridge() {
         mac: mac(number),
         ..Nic::default()
     };
-    for (is_bond, expected) in [(true, vec![mac(1), mac(2)]), (false, vec![mac(1)])] {
+    for (is_bond, answered_from) in [(true, Some(&mac(1))), (false, None)] {
         let controller = Nic {
             is_bond,
             lower: vec![1, 2],
@@ -68,6 +71,8 @@ fn the_ports_of_a_bond_count_but_not_those_of_a_bridge() {
             ..port(1)
         };
         let nics = Nics([(1, port(1)), (2, port(2)), (3, controller)].into());
-        assert_eq!(Vec::from_iter(find_own_macs(&nics, &[]).own), expected);
+        let macs = find_own_macs(&nics, &[]);
+        assert_eq!(macs.bond_ports.get(&mac(2)), answered_from);
+        assert_eq!(Vec::from_iter(macs.own), [mac(1)]);
     }
 }
