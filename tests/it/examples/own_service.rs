@@ -140,6 +140,7 @@ mod raft_programs {
     use super::*;
 
     const EZRAFT_PROGRAMS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/ezraft/bin");
+    const KVSTORE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/ezraft/bin/kvstore");
 
     fn build_counter(directory: &Path) -> Result<()> {
         let mut go = Command::new("go");
@@ -210,7 +211,7 @@ mod raft_programs {
     fn openraft_is_followed_through_a_partition_and_a_crash() {
         let program = Program {
             example: "ezraft",
-            requirements: &[EZRAFT_PROGRAMS],
+            requirements: &[KVSTORE],
             build: |directory| Ok(symlink(EZRAFT_PROGRAMS, directory.join("bin"))?),
             ask_leader: write_to_store,
             read_path: "/api/metrics",
