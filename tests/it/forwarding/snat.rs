@@ -70,7 +70,8 @@ fn exhausted_ports_are_counted_and_available_again_after_the_timeout() {
         .spec(Spec::for_test(1))
         .reads_from_all()
         .start_with(|configuration| {
-            configuration.top = "snat = { ports = \"20000-20007\" }\n\
+            // A probe of the path check would hold one of the few ports for a moment.
+            configuration.top = "path_check = false\nsnat = { ports = \"20000-20007\" }\n\
                              timeouts = { fin = \"1s\", reset = \"1s\", rest = \"1s\" }"
                 .to_owned();
         });

@@ -32,7 +32,8 @@ fn a_vip_port_without_a_service_is_refused_by_the_host() {
 fn connections_are_refused_while_all_source_ports_are_in_use() {
     privileged!();
     let mut site = Site::start(|configuration| {
-        configuration.top = "snat = { ports = \"20000-20003\" }".to_owned();
+        // A probe of the path check would hold one of the few ports for a moment.
+        configuration.top = "path_check = false\nsnat = { ports = \"20000-20003\" }".to_owned();
         // This timeout also limits how long the port of a reset connection is kept.
         configuration.write_service = "idle_timeout = \"5s\"".to_owned();
     });

@@ -181,7 +181,8 @@ mod variants {
                 &refused,
             ),
             (
-                "snat = { ports = \"1024-1025\" }",
+                // A probe of the path check would hold one of the few ports for a moment.
+                "path_check = false\nsnat = { ports = \"1024-1025\" }",
                 "",
                 "",
                 2,
