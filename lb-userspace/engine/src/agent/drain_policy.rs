@@ -9,7 +9,7 @@ use lb_config::{Route, Service, words};
 use crate::agent::Agent;
 use crate::agent::causes::Target;
 use crate::event::Role;
-use crate::fate::{self, Cause, DrainPolicy, Fate, Row, Situation};
+use crate::fate::{self, Cause, Deadline, DrainPolicy, Fate, Row, Situation};
 use crate::pool::Pool;
 use crate::pool::route::{RouteCandidate, Usability};
 
@@ -43,8 +43,14 @@ impl Agent {
 
     /// Returns why a connection of this target would be reset at once.
     pub(super) fn cause_of_immediate_reset(&self, id: TargetId) -> Option<ResetCause> {
-        let mut fates = self.decide_fates(id).into_iter();
-        let fate = fates.find(|fate| fate.policy == DrainPolicy::Reset)?;
+        // The deadline of an operator's drain stays in the past once it has caused a reset.
+        let last_cause = self.draining.reset_by(id).map(|fate| fate.cause);
+        let is_immediate = |fate: &Fate| match fate.policy {
+            DrainPolicy::Reset => true,
+            DrainPolicy::Drain(Deadline::At(_)) => last_cause == Some(fate.cause),
+            _ => false,
+        };
+        let fate = self.decide_fates(id).into_iter().find(is_immediate)?;
         Some(self.name_reset(id, fate))
     }
 

@@ -126,6 +126,39 @@ fn the_earlier_deadline_of_a_pause_and_a_drained_server_counts() {
     }
 }
 
+/// Each reset makes the balancers send their connections again, so it would repeat without end.
+#[test]
+fn replicated_connections_are_refused_after_the_deadline_of_a_drain() {
+    let time = PAUSE / 3;
+    for is_pause in [true, false] {
+        let mut test_agent = TestAgent::with_leader(write_and_read());
+        let id = test_agent.id(WRITE, 1);
+        let is_accepted = |test_agent: &mut TestAgent| {
+            let (_, description) = test_agent
+                .agent
+                .describe_targets()
+                .find(|(found, _)| *found == id)
+                .unwrap();
+            test_agent.agent.expect_connections(&[description])[0].is_ok()
+        };
+        let mut config = write_and_read();
+        if is_pause {
+            config = paused(test_agent.now, Some(time));
+        } else {
+            drain_server(&mut config, 1, test_agent.now, time);
+        }
+        test_agent.configure(config);
+        assert!(is_accepted(&mut test_agent));
+        assert_eq!(reset_targets(&wait(&mut test_agent, time)), [id]);
+
+        assert!(!is_accepted(&mut test_agent));
+        assert_eq!(reset_targets(&wait(&mut test_agent, TICK)), []);
+
+        test_agent.configure(write_and_read());
+        assert!(is_accepted(&mut test_agent));
+    }
+}
+
 #[test]
 fn a_restart_during_a_pause_does_not_reset_the_connections_to_the_leader() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
