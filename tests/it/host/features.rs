@@ -18,10 +18,13 @@ fn check_host(wrapper: &str, hook: &str) -> (Option<i32>, String) {
         "hook = \"{hook}\"\n[pool.p]\nserver = \"192.0.2.1:80\"\n\
          [service.s]\nlisten = \"192.0.2.2:80\"\npool = \"p\"\nroute = \"any\""
     );
-    let script = format!("echo \"$1\" | {wrapper} \"$0\" check --host -f /proc/self/fd/0 2>&1");
-    let mut command = Command::new("sh");
+    // The command also needs an interface that leads to the server, which this machine may lack.
+    let network = "ip link add eth0 up type veth peer eth1 && ip link set eth1 up \
+                   && ip address add 192.0.2.3/24 dev eth0";
+    let check = format!("echo \"$1\" | {wrapper} \"$0\" check --host -f /proc/self/fd/0 2>&1");
+    let mut command = Command::new("unshare");
     command
-        .args(["-c", &script])
+        .args(["--net", "sh", "-c", &format!("{network} && {check}")])
         .arg(binaries::find("lb").unwrap())
         .arg(toml);
     let output = command.output().unwrap();

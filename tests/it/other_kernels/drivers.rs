@@ -47,7 +47,10 @@ fn native_xdp_on_virtio() {
 
 #[test]
 fn tc_on_the_usual_bonds() {
-    run(&["igb", "igb"], "tc_on_the_usual_bonds");
+    run(
+        &["virtio-net-pci", "virtio-net-pci"],
+        "tc_on_the_usual_bonds",
+    );
 }
 
 #[test]
