@@ -9,7 +9,7 @@
 //! 5. [`write_options`], if the policy has changed the TCP options, and then [`apply_edit`], if it
 //!    has changed the segment for the PROXY protocol
 //! 6. [`apply_verdict`], which applies the verdict, or
-//!    [`translate`](crate::policy::icmp::translate) for a packet that is not TCP, or
+//!    the functions in [`icmp`](crate::policy::icmp) for a packet that is not TCP, or
 //!    the functions in [`fragment`](crate::policy::fragment) for a fragment
 //! 7. with `[peers]`, [`write_tag`]
 

@@ -1,7 +1,7 @@
 //! Wrappers of kernel helpers, and functions that help the verifier.
 
 use aya_ebpf::helpers::generated::{
-    bpf_get_prandom_u32, bpf_jiffies64, bpf_ktime_get_coarse_ns, bpf_ktime_get_ns,
+    bpf_get_prandom_u32, bpf_jiffies64, bpf_ktime_get_coarse_ns, bpf_ktime_get_ns, bpf_redirect,
 };
 pub use lb_common::base::pod::opaque;
 use lb_common::tables::clock::Clock;
@@ -96,6 +96,16 @@ pub unsafe fn copy_unaligned(from: *const u64, to: *mut u64) {
     unsafe {
         to.write_unaligned(from.read_unaligned());
     }
+}
+
+/// Sends the packet to a NIC after the program has returned. Returns the return code for that.
+///
+/// Its type tells the verifier that it is small. Otherwise, the verifier would mistake it for a request
+/// for the full policy, and check that again for each way through the fast path.
+#[inline(always)]
+pub fn redirect(ifindex: u32, flags: u32) -> u8 {
+    // SAFETY: the helper only stores where the packet goes.
+    unsafe { bpf_redirect(ifindex, flags.into()) as u8 }
 }
 
 /// Returns `number`, which is less than 32, but hides its value from the verifier. So the verifier

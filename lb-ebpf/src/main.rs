@@ -30,7 +30,6 @@ mod trace;
 
 use aya_ebpf::bindings::sk_action::{SK_DROP, SK_PASS};
 use aya_ebpf::bindings::{BPF_F_INGRESS, TC_ACT_SHOT, TC_ACT_UNSPEC};
-use aya_ebpf::helpers::generated::bpf_redirect;
 use aya_ebpf::macros::{
     cgroup_sock, cgroup_sock_addr, classifier, sk_lookup, sock_ops, socket_filter, xdp,
 };
@@ -155,8 +154,7 @@ fn finish_reply(result: Option<PacketResult>, length: usize) -> i32 {
         _ if verdict.reason == Reason::HeaderRepeated => BPF_F_INGRESS,
         PacketAction::Pass | PacketAction::Transmit | PacketAction::Deliver => 0,
     };
-    // SAFETY: the helper only stores where the packet goes after the program has returned.
-    unsafe { bpf_redirect(ifindex, flags.into()) as i32 }
+    kernel::redirect(ifindex, flags).into()
 }
 
 /// Gives each SYN that reaches the listener of a service to the kernel path or to the proxy. Returns

@@ -138,8 +138,12 @@ where
     let Some(context) = Maps::context::<A>() else {
         return pass(packet, Reason::Unfinished);
     };
-    if !has_only_segments::<P>() && context.verdict.reason == Reason::Fragment {
-        let ifindex = process_fragment::<A, P>(packet);
+    let reason = context.verdict.reason;
+    if !has_only_segments::<P>() && matches!(reason, Reason::Fragment | Reason::NotTcp) {
+        let ifindex = match reason {
+            Reason::Fragment => process_fragment::<A, P>(packet),
+            _ => process_error::<A, P>(packet),
+        };
         // The steps have changed the context through references of their own.
         let unfinished = Verdict::without_service(Reason::Unfinished);
         let verdict = Maps::context::<A>().map_or(unfinished, |context| context.verdict);
@@ -174,16 +178,7 @@ where
     }
     let ifindex = match context.verdict.reason {
         reason if !has_only_segments::<P>() && refusals != 0 && reason.is_forwarded() => {
-            let ifindex = forward_refusal::<A, P>(packet, context);
-            if count_icmp(&context.verdict) {
-                A::send_event();
-            }
-            ifindex
-        }
-        Reason::NotTcp if !has_only_segments::<P>() => {
-            let ifindex = translate::<A, P>(packet, context);
-            count_icmp(&context.verdict);
-            ifindex
+            forward_error::<A, P>(packet, context)
         }
         _ => apply_verdict::<A, P>(packet, context),
     };
@@ -428,24 +423,31 @@ fn parse_refusal<A: AddressFamily, P: Hook>(packet: &mut P) -> bool {
     Maps::context::<A>().is_some_and(|context| icmp::parse_refusal(packet, &Maps, context))
 }
 
-#[inline(never)]
-fn forward_refusal<A: AddressFamily, P: Hook>(
-    packet: &mut P,
-    context: &mut PacketContext<A>,
-) -> u32 {
-    icmp::forward_error(packet, context)
+/// Translates an ICMP error about one of our connections, and leaves other packets unchanged.
+#[inline(always)]
+fn process_error<A: AddressFamily, P: Hook>(packet: &mut P) -> u32
+where
+    Policy<A>: PolicySteps,
+{
+    if !parse_error::<A, P>(packet) || !Policy::<A>(PhantomData).check_error() {
+        return 0;
+    }
+    Maps::context::<A>().map_or(0, |context| forward_error::<A, P>(packet, context))
 }
 
-/// Same as [`report::count_policy_verdict`]. ICMP errors are rare, so they share one copy of its code.
 #[inline(never)]
-fn count_icmp(verdict: &Verdict) -> bool {
-    report::count_policy_verdict(verdict)
-}
-
-#[inline(never)]
-fn translate<A: AddressFamily, P: Hook>(packet: &mut P, context: &mut PacketContext<A>) -> u32 {
+fn parse_error<A: AddressFamily, P: Hook>(packet: &mut P) -> bool {
     packet.pull_headers();
-    icmp::translate(packet, &Maps, context)
+    Maps::context::<A>().is_some_and(|context| icmp::parse_error(packet, context))
+}
+
+#[inline(never)]
+fn forward_error<A: AddressFamily, P: Hook>(packet: &mut P, context: &mut PacketContext<A>) -> u32 {
+    let ifindex = icmp::forward_error(packet, context);
+    if report::count_policy_verdict(&context.verdict) {
+        A::send_event();
+    }
+    ifindex
 }
 
 #[inline(always)]

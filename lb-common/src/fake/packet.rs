@@ -11,7 +11,7 @@ use crate::packet::nat::PartialChecksum;
 use crate::packet::options_offset;
 use crate::policy::connection_log;
 use crate::policy::fragment::{forward_fragment, parse_fragment};
-use crate::policy::icmp::{forward_error, parse_refusal, translate};
+use crate::policy::icmp::{check_error, forward_error, parse_error, parse_refusal};
 use crate::policy::relay::relay;
 use crate::policy::steer::{DirectSteps, PacketContext, steer, steer_fragment, steer_reply};
 use crate::tables::Tables;
@@ -63,7 +63,13 @@ pub fn process<A: Address, T: Tables<A>>(
     }
     let ifindex = match context.verdict.reason {
         reason if is_refusal && reason.is_forwarded() => forward_error(packet, &mut context),
-        Reason::NotTcp => translate(packet, tables, &mut context),
+        Reason::NotTcp => {
+            let is_ours = parse_error(packet, &mut context) && check_error(tables, &mut context);
+            match is_ours {
+                true => forward_error(packet, &mut context),
+                false => 0,
+            }
+        }
         Reason::Fragment => parse_fragment(packet, tables, &mut context).map_or(0, |is_first| {
             steer_fragment(&mut DirectSteps(tables, &mut context));
             forward_fragment(packet, &mut context, is_first)

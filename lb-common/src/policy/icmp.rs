@@ -55,9 +55,13 @@ pub fn parse_refusal<A: Address, P: Packet, T: Tables<A>>(
         })
 }
 
-/// Rewrites an error as its context says. Returns the index of the NIC that it leaves by, or 0.
+/// Rewrites an error if its verdict is to forward it. Returns the index of the NIC that it leaves by,
+/// or 0.
 #[inline(always)]
 pub fn forward_error<A: Address, P: Packet>(packet: &mut P, context: &mut PacketContext<A>) -> u32 {
+    if !context.verdict.reason.is_forwarded() {
+        return 0;
+    }
     if apply_translation(packet, context).is_none() {
         context.verdict.reason = Reason::Unfinished;
         return 0;
@@ -65,39 +69,36 @@ pub fn forward_error<A: Address, P: Packet>(packet: &mut P, context: &mut Packet
     context.rewrite.hop.ifindex
 }
 
-/// Sets the verdict for a packet that is IP but not TCP, and applies it. Returns the index of the
-/// NIC that the packet leaves by, or 0 if it does not leave.
+/// Parses a packet that is IP but not TCP. Returns true if it is an error: the caller must then run
+/// [`check_error`] and [`forward_error`].
 #[inline(always)]
-pub fn translate<A: Address, P: Packet, T: Tables<A>>(
-    packet: &mut P,
-    tables: &T,
-    context: &mut PacketContext<A>,
-) -> u32 {
-    context.verdict = Verdict::without_service(Reason::NotTcp);
-    let Some(verdict) = translation_verdict(packet, tables, context) else {
-        return 0;
-    };
-    context.verdict = verdict;
-    if verdict.reason != Reason::IcmpTranslated {
-        return 0;
-    }
-    forward_error(packet, context)
-}
-
-/// Returns the verdict on an error about one of our connections, or `None` for other packets.
-#[inline(always)]
-fn translation_verdict<A: Address, P: Packet, T: Tables<A>>(
-    packet: &mut P,
-    tables: &T,
-    context: &mut PacketContext<A>,
-) -> Option<Verdict> {
+pub fn parse_error<A: Address, P: Packet>(packet: &mut P, context: &mut PacketContext<A>) -> bool {
     let available = packet.available();
-    let (_, error) = packet.window::<IcmpError<A::Header>>()?;
-    error.check(available).ok()?;
+    let Some((_, error)) = packet.window::<IcmpError<A::Header>>() else {
+        return false;
+    };
+    if error.check(available).is_err() {
+        return false;
+    }
     context.segment.key = error.key().reversed();
     context.segment.length = error.network.packet_length();
     context.segment.hops = error.network.hops();
     context.segment.flags = Flags::default();
+    true
+}
+
+/// Sets the verdict for an error about one of our connections. Returns false for other errors.
+#[inline(always)]
+pub fn check_error<A: Address, T: Tables<A>>(tables: &T, context: &mut PacketContext<A>) -> bool {
+    let verdict = translation_verdict(tables, context);
+    context.set_verdict(verdict)
+}
+
+#[inline(always)]
+fn translation_verdict<A: Address, T: Tables<A>>(
+    tables: &T,
+    context: &mut PacketContext<A>,
+) -> Option<Verdict> {
     let key = &context.segment.key;
     match tables.flow(key) {
         Some(entry) => context.half_open.flow = entry.get(),

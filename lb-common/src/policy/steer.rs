@@ -94,6 +94,7 @@ macro_rules! policy_steps {
             probe::record_probe_answer() -> bool;
             context::prepare_rewrite() -> u32;
             fragment::check_fragment() -> bool;
+            icmp::check_error() -> bool;
             mtu::clamp_mss() -> bool;
             multipath::hide_multipath() -> bool;
             send_proxy::find_pending_header() -> bool;

@@ -13,8 +13,8 @@ use aya_ebpf::bindings::{
     TC_ACT_SHOT, TC_ACT_UNSPEC,
 };
 use aya_ebpf::helpers::generated::{
-    bpf_clone_redirect, bpf_csum_diff, bpf_csum_update, bpf_redirect, bpf_skb_adjust_room,
-    bpf_skb_change_tail, bpf_skb_load_bytes, bpf_skb_pull_data,
+    bpf_clone_redirect, bpf_csum_diff, bpf_csum_update, bpf_skb_adjust_room, bpf_skb_change_tail,
+    bpf_skb_load_bytes, bpf_skb_pull_data,
 };
 use aya_ebpf::programs::TcContext;
 use lb_common::datapath::{Packet, PacketResult};
@@ -72,12 +72,9 @@ impl TcPacket {
         if kernel::setting(&HAS_BRIDGE) == 0 {
             return TC_ACT_UNSPEC;
         }
-        // SAFETY: the kernel called us with this context. The helper only stores where the packet
-        // goes after the program has returned.
-        unsafe {
-            (*self.context.skb.skb).mark = DELIVERED_MARK;
-            bpf_redirect(self.ifindex(), BPF_F_INGRESS.into()) as i32
-        }
+        // SAFETY: the kernel called us with this context.
+        unsafe { (*self.context.skb.skb).mark = DELIVERED_MARK };
+        kernel::redirect(self.ifindex(), BPF_F_INGRESS).into()
     }
 
     /// Returns true if the packet comes from [`Self::deliver`], and makes it an ordinary packet.
@@ -293,9 +290,7 @@ impl Hook for TcPacket {
             PacketAction::Pass => TC_ACT_UNSPEC,
             PacketAction::Deliver => self.deliver(),
             PacketAction::Transmit | PacketAction::Reset | PacketAction::Notify => {
-                // SAFETY: the helper only stores where the packet goes after the program has
-                // returned.
-                unsafe { bpf_redirect(result.ifindex, 0) as i32 }
+                kernel::redirect(result.ifindex, 0).into()
             }
             PacketAction::Drop => TC_ACT_SHOT,
         }

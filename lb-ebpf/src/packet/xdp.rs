@@ -2,9 +2,7 @@
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS, XDP_TX};
-use aya_ebpf::helpers::generated::{
-    bpf_csum_diff, bpf_redirect, bpf_xdp_adjust_head, bpf_xdp_adjust_tail,
-};
+use aya_ebpf::helpers::generated::{bpf_csum_diff, bpf_xdp_adjust_head, bpf_xdp_adjust_tail};
 use aya_ebpf::programs::XdpContext;
 use lb_common::datapath::{Packet, PacketResult};
 use lb_common::packet::nat::PartialChecksum;
@@ -206,9 +204,7 @@ impl Hook for XdpPacket {
                 XDP_TX
             }
             PacketAction::Transmit | PacketAction::Reset | PacketAction::Notify => {
-                // SAFETY: the helper only stores where the packet goes after the program has
-                // returned.
-                unsafe { bpf_redirect(result.ifindex, 0) as u32 }
+                kernel::redirect(result.ifindex, 0).into()
             }
             PacketAction::Drop => XDP_DROP,
         };
