@@ -5,6 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use lb_tests::kernel_features::Feature;
+use lb_tests::lab::in_new_namespace;
 use lb_tests::{binaries, privileged};
 
 use super::filters::without_bpf_command;
@@ -18,16 +19,23 @@ fn check_host(wrapper: &str, hook: &str) -> (Option<i32>, String) {
         "hook = \"{hook}\"\n[pool.p]\nserver = \"192.0.2.1:80\"\n\
          [service.s]\nlisten = \"192.0.2.2:80\"\npool = \"p\"\nroute = \"any\""
     );
-    // The command also needs an interface that leads to the server, which this machine may lack.
-    let network = "ip link add eth0 up type veth peer eth1 && ip link set eth1 up \
-                   && ip address add 192.0.2.3/24 dev eth0";
     let check = format!("echo \"$1\" | {wrapper} \"$0\" check --host -f /proc/self/fd/0 2>&1");
-    let mut command = Command::new("unshare");
-    command
-        .args(["--net", "sh", "-c", &format!("{network} && {check}")])
-        .arg(binaries::find("lb").unwrap())
-        .arg(toml);
-    let output = command.output().unwrap();
+    let mut command = Command::new("sh");
+    command.args(["-c", &check]);
+    command.arg(binaries::find("lb").unwrap()).arg(toml);
+    let output = in_new_namespace(|| {
+        // The command also needs an interface that leads to the server, which this machine may lack.
+        for arguments in [
+            "link add eth0 up type veth peer eth1",
+            "link set eth1 up",
+            "address add 192.0.2.3/24 dev eth0",
+        ] {
+            let status = Command::new("ip").args(arguments.split(' ')).status()?;
+            assert!(status.success(), "ip {arguments}: {status}");
+        }
+        Ok(command.output()?)
+    });
+    let output = output.unwrap();
     (
         output.status.code(),
         String::from_utf8(output.stdout).unwrap(),
