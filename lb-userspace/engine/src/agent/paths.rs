@@ -277,16 +277,10 @@ impl Agent {
     /// Returns why services take the proxy, which rules of the host they bypass, and the broken paths.
     pub fn path_concerns(&self) -> Vec<Concern> {
         // The path check explains by itself why the proxy serves.
-        let is_distrusted = |service: &Service| {
-            let mut members = self.pools[&service.pool].members.iter();
-            self.present_mode(service) == Mode::Proxy
-                && members.any(|member| {
-                    member.phase.is_up() && self.distrusts_path(service, member.server.address)
-                })
-        };
-        let services = self.kernel_services();
-        let services = services.filter(|service| !is_distrusted(service));
-        let services = services.map(|service| {
+        let (distrusted, services): (Vec<&Service>, Vec<&Service>) = self
+            .kernel_services()
+            .partition(|service| self.is_kept_in_proxy(service));
+        let services = services.into_iter().map(|service| {
             let members = self.pools[&service.pool].members.iter();
             let servers = members.map(|member| member.server.address);
             ServiceFindings {
@@ -301,6 +295,7 @@ impl Agent {
         let mut concerns = describe_findings(&self.config, &self.paths.rules, &services);
         concerns.extend(lro);
         concerns.extend(self.broken_path_concerns());
+        concerns.extend(self.untested_path_note(&distrusted));
         concerns
     }
 

@@ -1,10 +1,10 @@
-//! The warning about broken paths in `lb status`.
+//! What `lb status` says about broken paths, and about services that wait for a probe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use lb_api::{Concern, Urgency};
-use lb_config::{Mode, PoolName};
+use lb_config::{Mode, PoolName, Service};
 
 use crate::agent::Agent;
 use crate::host_rules::{NOT_REPLICATED, list};
@@ -47,6 +47,26 @@ impl Agent {
             ),
         });
         concerns.collect()
+    }
+
+    /// Returns a note about those of the `distrusted` services that no warning explains.
+    pub(crate) fn untested_path_note(&self, distrusted: &[&Service]) -> Option<Concern> {
+        let broken = self.path_check.broken();
+        let servers = broken.flat_map(|(_, entry)| &entry.servers);
+        let warned_pools: BTreeSet<&PoolName> = servers.map(|(pool, _)| pool).collect();
+        let waiting = distrusted
+            .iter()
+            .filter(|service| !warned_pools.contains(&service.pool));
+        let names = waiting.map(|service| service.name.without_address().to_string());
+        let names: BTreeSet<String> = names.collect();
+        (!names.is_empty()).then(|| Concern {
+            urgency: Urgency::Note,
+            what: format!(
+                "The proxy serves {}, because the path check has no answer from all servers yet.",
+                list(&names)
+            ),
+            mend: "New connections take the kernel path as soon as it has.".to_owned(),
+        })
     }
 
     /// Says what happens to the clients of these pools.

@@ -207,6 +207,15 @@ impl Agent {
         paths.iter().any(is_distrusted)
     }
 
+    /// Returns true if the proxy serves a service, and the path check would not let it return.
+    pub(super) fn is_kept_in_proxy(&self, service: &Service) -> bool {
+        let mut members = self.pools[&service.pool].members.iter();
+        self.present_mode(service) == Mode::Proxy
+            && members.any(|member| {
+                member.phase.is_up() && self.distrusts_path(service, member.server.address)
+            })
+    }
+
     /// Returns the paths to a `server` of the service's pool that can be probed.
     fn probed_paths(&self, service: &Service, server: SocketAddr) -> Vec<ServerPath> {
         let config = &self.config;

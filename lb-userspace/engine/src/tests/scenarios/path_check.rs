@@ -298,7 +298,11 @@ fn a_formerly_broken_path_takes_the_proxy_until_its_first_answer() {
     network.test.agent.set_own_addresses(&[source()]);
     network.run(seconds(2), |_| ProbeResult::Inconclusive);
     assert_eq!(network.proxied(), [WRITE]);
+    let concerns = network.test.agent.path_concerns();
+    let note = "The proxy serves write, because the path check has no answer from all servers yet.";
+    assert_eq!(Vec::from_iter(concerns.iter().map(|it| &it.what)), [note]);
     network.run(seconds(6), all_answer);
+    assert_eq!(network.test.agent.path_concerns(), []);
     assert_eq!(
         (network.proxied(), network.notices()),
         (vec![], vec![true, false])
