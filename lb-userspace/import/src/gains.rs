@@ -88,11 +88,18 @@ pub(super) fn describe_missing_protection(
         } if !is_improved => (NO_TIMELINES, systems::POSTGRESQL),
         _ => return None,
     };
-    Some(format!(
-        "Not protected: with this check, {missing}. While a replaced primary still runs, it can get \
-         all writes, which are then lost. To prevent that, write `system = \"{system}\"` and `login` \
-         instead of `check` and `role`."
-    ))
+    let mut text = format!(
+        "Not protected: with this check, {missing}. While a replaced primary still runs, lb may not \
+         know which server leads, and then refuses all writes. To prevent that, write \
+         `system = \"{system}\"` and `login` instead of `check` and `role`."
+    );
+    let has_only_replicas = |service: &&Service| service.route == Route::Replicas;
+    if system == systems::POSTGRESQL && services.iter().any(has_only_replicas) {
+        text.push_str(
+            " Lagging replicas then get no reads, so also write `route = \"replicas-first\"`.",
+        );
+    }
+    Some(text)
 }
 
 /// Returns a sentence about the limits of `--improve`, if the pool's system is unknown.
@@ -165,6 +172,22 @@ pub(super) fn improve(source: &mut SourceConfig) {
             let reason = "as in HAProxy, sessions stay open after `disable server`, and on a server \
                           that is DOWN. Remove this key if no script needs that";
             source.notes.info(service.line, "on_down", reason);
+        }
+    }
+    keep_reads_in_a_lag(source);
+}
+
+/// The system for PostgreSQL limits the lag, which the original did not. Without the leader as the
+/// last choice, a bulk job that leaves all replicas behind would stop all reads.
+fn keep_reads_in_a_lag(source: &mut SourceConfig) {
+    for service in &mut source.services {
+        let pool = source.pools.iter().find(|pool| pool.name == service.pool);
+        let system = pool.and_then(|pool| pool.check.system());
+        if system == Some(systems::POSTGRESQL) && service.route == Route::Replicas {
+            service.route = Route::ReplicasFirst;
+            let reason =
+                "lagging replicas get no reads, so the leader gets them if no replica is left";
+            source.notes.info(service.line, "route", reason);
         }
     }
 }

@@ -10,7 +10,7 @@ use toml::{Table, Value, toml};
 
 use super::model::{Check, CheckRequest, Login, Pool, Role, RoleQuery, Server};
 use super::server_protocols;
-use super::systems::{self, MONGODB, PATRONI};
+use super::systems::{self, MONGODB, PATRONI, POSTGRESQL};
 
 /// The keys of a database's `role` that work with the query of an imported check. Without them, a pool
 /// that is written without `system` would keep the writes on a primary that has been replaced.
@@ -132,6 +132,11 @@ fn role_check(kind: &RoleQuery, check: &Check) -> (Table, Table) {
             replica,
         } => {
             let mut role = systems::defaults(system, "role", &DATABASE_ROLE_KEYS);
+            if *system == POSTGRESQL {
+                // This query shows no timeline. With the system's evidence, the old primary would keep
+                // all writes beside a promoted replica. With this one, neither gets any.
+                role.extend(toml! { evidence = "election" });
+            }
             for (key, condition) in [("leader", leader), ("replica", replica)] {
                 let condition = condition.as_ref().map(condition_keys);
                 role.extend(condition.map(|condition| (key.to_owned(), condition)));

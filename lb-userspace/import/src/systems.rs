@@ -122,7 +122,8 @@ pub(super) fn with_defaults(system: &System, pool: &Table, can_discover: bool) -
             table.retain(|inner, value| system.pool_default(&[key, inner]) != Some(value));
             // The system's query also shows the timeline and the lag, and has other column names.
             if system.name == POSTGRESQL {
-                table.retain(|inner, _| !matches!(inner, "query" | "leader" | "replica"));
+                let own_keys = ["query", "leader", "replica", "evidence"];
+                table.retain(|inner, _| !own_keys.contains(&inner));
             }
         }
         if value.as_table().is_none_or(|table| !table.is_empty()) {

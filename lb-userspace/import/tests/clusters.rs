@@ -1,6 +1,6 @@
 //! Tests what the import concludes about a cluster, and that scripts for HAProxy keep their effect.
 
-use lb_config::{AdminState, Config, ConnectionAction, Route};
+use lb_config::{AdminState, Config, ConnectionAction, Evidence, Route};
 use lb_import::{ImportOptions, ImportResult, InputFile, import};
 
 const SOCKET: &str = "global\n stats socket /run/a.sock level admin\n";
@@ -280,6 +280,36 @@ fn tcp_check(steps: &str) -> String {
 const REDIS_ROLE: &str =
     " tcp-check send \"info replication\\r\\n\"\n tcp-check expect string role:master\n";
 
+/// The user `pg`, `select pg_is_in_recovery();`, and a row with `f`.
+const POSTGRES_ROLE: &str = " tcp-check send-binary 0000001100030000757365720070670000
+    tcp-check send-binary 510000002073656c6563742070675f69735f696e5f7265636f7665727928293b00
+    tcp-check expect binary 440000000b00010000000166\n";
+
+#[test]
+fn without_timelines_two_primaries_of_postgresql_get_no_writes() {
+    for (improve, expected) in [(false, Evidence::Election), (true, Evidence::Claim)] {
+        let (config, result) = convert(&tcp_check(POSTGRES_ROLE), improve);
+        let role = config.pools["db"].role.as_ref().unwrap();
+        assert_eq!(role.evidence, expected, "{}", result.text);
+    }
+}
+
+#[test]
+fn a_limit_of_lag_that_the_original_lacks_does_not_stop_all_reads() {
+    // A row with `t`.
+    let replica = POSTGRES_ROLE.replace("0166\n", "0174\n");
+    let readers = section(&format!(
+        "listen read\n bind :2\n option tcp-check\n{replica}"
+    ));
+    let text = tcp_check(POSTGRES_ROLE) + &readers;
+    for (improve, expected) in [(false, Route::Replicas), (true, Route::ReplicasFirst)] {
+        let (config, result) = convert(&text, improve);
+        assert_eq!(config.services["read"].route, expected, "{}", result.text);
+        // Without `--improve`, the advice names it.
+        assert!(result.text.contains("route = \"replicas-first\""));
+    }
+}
+
 #[test]
 fn a_pool_of_redis_follows_its_sentinels() {
     // The options decide whether the file is shorter with `system`.
@@ -297,20 +327,16 @@ fn a_pool_of_redis_follows_its_sentinels() {
 fn a_protection_that_the_check_cannot_give_is_named() {
     // Without an expected answer to AUTH, the check is imported as bytes.
     let redis = format!(" tcp-check send \"AUTH a\\r\\n\"\n{REDIS_ROLE}");
-    // The user `pg`, `select pg_is_in_recovery();`, and a row with `f`.
-    let postgres = " tcp-check send-binary 0000001100030000757365720070670000
-        tcp-check send-binary 510000002073656c6563742070675f69735f696e5f7265636f7665727928293b00
-        tcp-check expect binary 440000000b00010000000166\n";
     for (steps, missing) in [
         (redis.as_str(), "Sentinels are not followed"),
-        (postgres, "timelines are not compared"),
+        (POSTGRES_ROLE, "timelines are not compared"),
     ] {
         let (_, result) = convert(&tcp_check(steps), false);
         assert!(result.remarks.concat().contains(missing), "{}", result.text);
         assert!(result.text.contains(missing));
     }
     // The timeline is in the system's query.
-    let (_, improved) = convert(&tcp_check(postgres), true);
+    let (_, improved) = convert(&tcp_check(POSTGRES_ROLE), true);
     for text in ["Not protected", "query", "pointer"] {
         assert!(!improved.text.contains(text), "{}", improved.text);
     }
