@@ -489,8 +489,7 @@ fn a_url_only_spreads_the_reads_with_the_option() {
         let cluster = Cluster::start(many_pages);
         let (mut agent, read_port) = agent_for(cluster.url(path));
         agent.spawn();
-        let advice =
-            format!("`role.follower_status = {status}` to the pool, or `--reads followers`");
+        let advice = format!("`role.follower_status = {status}` to the pool; if it has the table");
         wait_for("the log", || agent.log().contains(&advice).then_some(()));
         expect_readers(&agent, &read_port, &cluster, &[0]);
         assert!(read_note(&agent).contains(&advice));

@@ -44,7 +44,9 @@ impl Pool {
             ),
             mend: format!(
                 "If they can serve reads, which may then be stale, add `role.follower_status = {status}` \
-                 to the pool, or `--reads followers` to `lb run URL`. `role.replica` can test for more."
+                 to the pool; if it has the table [pool.{}.role], add `follower_status = {status}` there. \
+                 With `lb run URL`, add `--reads followers`. `role.replica` can test for more.",
+                self.name
             ),
         })
     }
