@@ -62,10 +62,10 @@ impl Agent {
         (!names.is_empty()).then(|| Concern {
             urgency: Urgency::Note,
             what: format!(
-                "The proxy serves {}, because the path check has no answer from all servers yet.",
+                "The proxy serves {}, because not all servers have answered the path check yet.",
                 list(&names)
             ),
-            mend: "New connections take the kernel path as soon as it has.".to_owned(),
+            mend: "New connections take the kernel path as soon as they have.".to_owned(),
         })
     }
 

@@ -299,7 +299,7 @@ fn a_formerly_broken_path_takes_the_proxy_until_its_first_answer() {
     network.run(seconds(2), |_| ProbeResult::Inconclusive);
     assert_eq!(network.proxied(), [WRITE]);
     let concerns = network.test.agent.path_concerns();
-    let note = "The proxy serves write, because the path check has no answer from all servers yet.";
+    let note = "The proxy serves write, because not all servers have answered the path check yet.";
     assert_eq!(Vec::from_iter(concerns.iter().map(|it| &it.what)), [note]);
     network.run(seconds(6), all_answer);
     assert_eq!(network.test.agent.path_concerns(), []);
