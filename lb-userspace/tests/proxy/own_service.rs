@@ -492,7 +492,9 @@ fn a_url_only_spreads_the_reads_with_the_option() {
         let advice = format!("`role.follower_status = {status}` to the pool; if it has the table");
         wait_for("the log", || agent.log().contains(&advice).then_some(()));
         expect_readers(&agent, &read_port, &cluster, &[0]);
-        assert!(read_note(&agent).contains(&advice));
+        let note = read_note(&agent);
+        assert!(note.contains(&advice), "{note}");
+        assert!(note.contains("`--reads followers`"), "{note}");
         assert_eq!(agent.log().matches(&advice).count(), 1);
 
         agent.stop(Signal::TERM);
