@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use aya::maps::{Array, Map, MapData};
 use lb_common::tables::Inserted;
-use lb_common::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress, Tick};
+use lb_common::tables::flow::{Direction, Flow, FlowKey, HalfOpenFlow, Progress};
 use lb_common::tables::flow_table::FlowTable;
 use lb_common::tables::target::{Load, Target, TargetId};
 use lb_common::wire::addr::{Ipv4, Port};
@@ -36,9 +36,6 @@ const SPARE_CONNECTIONS: u32 = 20_000;
 const HALF_OPEN_MAX: u32 = 1 << 20;
 /// Ports for each client address.
 pub const PORTS: u32 = 1 << 14;
-/// The last-seen time of the copies is set this far in the future, so that they do not expire while
-/// the table is filled and listed.
-const TIME_TO_EXPIRY: Duration = Duration::from_secs(25);
 /// Address of the first client.
 const FIRST_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 0);
 /// First SNAT address.
@@ -146,10 +143,9 @@ impl FullTable {
         Ok(table)
     }
 
-    /// Adds the copies to the tables as open connections. Their last-seen time is `time_offset`
-    /// later than that of the real connection, so that all of them expire at the same time, no
-    /// matter how long this function takes.
-    pub fn fill(&mut self, time_offset: Duration) -> Result<()> {
+    /// Adds the copies to the tables as open connections. They have the last-seen time of the real
+    /// connection, so all of them expire at the same time.
+    pub fn fill(&mut self) -> Result<()> {
         let (target, service) = (self.pair[0].1.target().0, u32::from(self.target.service.0));
         let Load {
             connections,
@@ -176,7 +172,7 @@ impl FullTable {
         )?;
         let connections = self.service_load.get(&service, 0)? + self.connections;
         self.service_load.set(service, connections, 0)?;
-        for (key, flow) in copies(self.pair, self.connections, time_offset) {
+        for (key, flow) in copies(self.pair, self.connections) {
             if key == self.pair[1].0 {
                 // This copy has the same reply key as the closed real connection. Remove the real
                 // connection, unless it has already expired.
@@ -190,12 +186,12 @@ impl FullTable {
     }
 
     /// Adds the copies to the half-open table.
-    pub fn fill_handshakes(&mut self, time_offset: Duration) -> Result<()> {
+    pub fn fill_handshakes(&mut self) -> Result<()> {
         let table = self
             .pending
             .as_ref()
             .context("the half-open table has another layout")?;
-        for (key, flow) in copies(self.pair, self.connections, time_offset) {
+        for (key, flow) in copies(self.pair, self.connections) {
             let pending = HalfOpenFlow {
                 flow,
                 server_sequence: 0,
@@ -211,7 +207,7 @@ impl FullTable {
 
     /// Removes the reply flow of one copy, as if its server answered the client directly.
     pub fn remove_reply_flow(&mut self) -> Result<()> {
-        let mut flows = copies(self.pair, 1, Duration::ZERO);
+        let mut flows = copies(self.pair, 1);
         let reply = flows.find(|(_, flow)| flow.direction() == Direction::Reply);
         let (key, _) = reply.context("there is no reply flow")?;
         self.flows.remove(&key)
@@ -265,16 +261,10 @@ impl FullTable {
     }
 }
 
-/// Returns `connections` copies of a connection. Each has its own client and source port, and its
-/// last-seen time is `time_offset` later than that of the original.
-fn copies(
-    pair: [Entry; 2],
-    connections: u32,
-    time_offset: Duration,
-) -> impl Iterator<Item = Entry> {
+/// Returns `connections` copies of a connection. Each has its own client and source port.
+fn copies(pair: [Entry; 2], connections: u32) -> impl Iterator<Item = Entry> {
     let [(forward_key, forward), (reply_key, reply)] = pair;
-    let Tick(time_offset) = Tick::from_nanoseconds(time_offset.as_nanos() as u64);
-    let last_seen = Tick(forward.last_seen.0.wrapping_add(time_offset));
+    let last_seen = forward.last_seen;
     let copy_flow = move |flow: &Flow<Ipv4>, key: &FlowKey<Ipv4>, opposite_key: &FlowKey<Ipv4>| {
         let (direction, target_version) = (flow.direction(), flow.target_version());
         Flow::new(
@@ -375,10 +365,9 @@ const LISTINGS: [(&str, &[&str]); 4] = [
 /// Fills `lb` with open connections, then measures sweeps and `lb flows`, and finally the sweeps
 /// that remove all connections at once.
 pub fn measure(connections: u32) -> Result<Measurements> {
-    let mut table = FullTable::start(connections, "3s", "")?;
-    // On a busy machine, filling the table and listing take several seconds.
-    table.fill(TIME_TO_EXPIRY)?;
-    let filled = Instant::now();
+    // Nothing may expire before the listings have ended, however long they take.
+    let mut table = FullTable::start(connections, "1h", "")?;
+    table.fill()?;
     let status_sampler = table.balancer.watch_status(Duration::from_millis(10));
     let flow_count = u64::from(connections) * 2;
     let is_full_idle_sweep =
@@ -394,15 +383,15 @@ pub fn measure(connections: u32) -> Result<Measurements> {
     let listings = LISTINGS.into_iter();
     let listings = listings.map(|(name, arguments)| Ok((name, table.list(arguments)?)));
     let listings = listings.collect::<Result<Vec<_>>>()?;
-    ensure!(
-        filled.elapsed() < TIME_TO_EXPIRY,
-        "`lb flows` took too long: {:?}",
-        filled.elapsed()
-    );
 
     let agent = table.balancer.pid().context("lb is not running")?;
     reset_peak_memory(agent)?;
     let before = peak_mebibytes(agent)?;
+    // With the short idle timeout, all copies have expired.
+    let file = table.balancer.configuration();
+    let toml = fs::read_to_string(file)?;
+    fs::write(file, toml.replace("\"1h\"", "\"3s\""))?;
+    table.balancer.reload()?;
     let removed_count = |table: &FullTable| table.sweeps().iter().map(|sweep| sweep.removed).sum();
     let all_removed = wait_until(TIMEOUT, || {
         removed_count(&table) >= u64::from(connections)

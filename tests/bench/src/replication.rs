@@ -63,7 +63,7 @@ fn measure(connections: u32, samples: usize) -> Result<Vec<Row>> {
         Family::V4.nth_balancer(2),
     );
     let mut table = FullTable::start_in(lab, None, connections, "1h", &top)?;
-    table.fill(Duration::ZERO)?;
+    table.fill()?;
 
     let toml = fs::read_to_string(table.balancer.configuration())?;
     let mut standby = Balancer::on_host(&table.lab, &table.lab.balancers()[1], "standby", &toml)?;

@@ -32,7 +32,7 @@ fn more_expired_handshakes_than_one_sweep_removes_are_all_removed() {
     privileged!();
     let mut full_table =
         FullTable::start(HANDSHAKES, "1h", "timeouts = { half_open = \"1h\" }").unwrap();
-    full_table.fill_handshakes(Duration::ZERO).unwrap();
+    full_table.fill_handshakes().unwrap();
     let wait_for_sweep = |has_entries: &dyn Fn(u64) -> bool| {
         let is_found = wait_until(TIMEOUT, || {
             full_table
@@ -65,7 +65,7 @@ fn a_client_of_a_deposed_leader_does_not_wait_for_other_resets() {
     let toml = toml.replace(idle_timeout, "drain_timeout = \"1s\"");
     fs::write(&file, &toml).unwrap();
     full_table.balancer.reload().unwrap();
-    full_table.fill(Duration::ZERO).unwrap();
+    full_table.fill().unwrap();
     let mut writer = full_table.lab.client().enter(|| {
         let mut writer = Connection::open(Family::V4.write(), TIMEOUT).unwrap();
         writer.request("GET", "/whoami", None).unwrap();
@@ -95,7 +95,7 @@ fn a_missing_reply_flow_does_not_make_sweeps_slower() {
     const CONNECTIONS: u32 = 100_000;
     let mut full_table =
         FullTable::start(CONNECTIONS, "1h", "timeouts = { fin = \"1s\" }").unwrap();
-    full_table.fill(Duration::ZERO).unwrap();
+    full_table.fill().unwrap();
     let baseline = slices_of_next_sweeps(&full_table);
     full_table.remove_reply_flow().unwrap();
     let without_reply_flow = slices_of_next_sweeps(&full_table);

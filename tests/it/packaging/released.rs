@@ -36,7 +36,7 @@ fn upgrade_from(commit: &str) {
     };
     let mut table =
         FullTable::start_program(Some(released), CONNECTIONS, IDLE_TIMEOUTS[0], "").unwrap();
-    table.fill(Duration::ZERO).unwrap();
+    table.fill().unwrap();
     let client = table.lab.client().clone();
     let sessions = [address::WRITE, address::READ].into_iter().cycle();
     let mut sessions: Vec<Connection> = sessions
