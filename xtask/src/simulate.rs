@@ -12,8 +12,11 @@ use crate::step::exec;
 use crate::workspace::Workspace;
 
 /// The simulator spends its time in these crates. Unlike a release build, this keeps the engine's
-/// assertions, and reuses the dependencies of the tests.
-const OPTIMIZED: [&str; 4] = [
+/// assertions, and reuses the dependencies of the tests. In `Cargo.toml`, these settings would slow
+/// down the build of the quick tests.
+///
+/// At level 1, a crate would call the unoptimized copies of generic functions in its dependencies.
+pub const OPTIMIZED: [&str; 4] = [
     "--config=profile.test.package.lb-api.opt-level=2",
     "--config=profile.test.package.lb-config.opt-level=2",
     "--config=profile.test.package.lb-engine.opt-level=2",

@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::selection::Selection;
 use super::suite::Suite;
 use crate::build::{Profile, WHOLE_WORKSPACE, cargo_messages};
+use crate::simulate;
 use crate::workspace::Workspace;
 
 /// The test binary with the tests that need root and the lab.
@@ -35,15 +36,6 @@ const USERS_VARIABLES: [&str; 11] = [
 ];
 /// The test binary with the long simulations.
 const SIMULATIONS: &str = "simulator/simulations";
-/// Compiles [`SIMULATIONS`] again, which saves more time than it takes. In `Cargo.toml`, these settings
-/// would slow down the build of the quick tests.
-const OPTIMIZED_SIMULATIONS: [&str; 5] = [
-    "--test=simulations",
-    "--config=profile.test.package.lb-engine.opt-level=1",
-    "--config=profile.test.package.lb-engine.codegen-units=1",
-    "--config=profile.test.package.lb-simulator.opt-level=1",
-    "--config=profile.test.package.lb-simulator.codegen-units=1",
-];
 
 /// A compiled test binary.
 #[derive(Debug, PartialEq, Eq)]
@@ -82,7 +74,8 @@ impl Binary {
 
     /// Compiles the optimized build, and links `path` to it.
     pub fn optimize_simulations(workspace: &Workspace, path: &Path) -> Result<()> {
-        let messages = Self::compile_targets(workspace, &OPTIMIZED_SIMULATIONS)?;
+        let arguments = [&["--test=simulations"], &simulate::OPTIMIZED[..]].concat();
+        let messages = Self::compile_targets(workspace, &arguments)?;
         let binary = Self::from_messages(&messages).pop();
         let executable = binary.context("cargo built no simulations")?.executable;
         // If an outdated link stays, the next line fails.
