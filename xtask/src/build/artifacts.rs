@@ -11,7 +11,6 @@ use lb_toolchain::output_of;
 use serde_json::Value;
 
 use super::Profile;
-use crate::step::run;
 
 /// Returns the arguments with which rustc finds `library` and its dependencies. `messages` are those
 /// of the `cargo build` that has compiled them.
@@ -57,9 +56,11 @@ pub fn copy(profile: Profile, from: &Path, to: &Path) -> Result<()> {
         let path = entry?.path();
         // The finished programs and the incremental cache are large, and useless for other sources.
         if path.is_dir() && !path.ends_with("incremental") {
-            run(Command::new("cp")
-                .args(["-a", "--reflink=auto"])
-                .args([&path, &to]))?;
+            let mut cp = Command::new("cp");
+            cp.args(["-a", "--reflink=auto"]).args([&path, &to]);
+            // Another build, such as that of the packages, can remove its temporary files meanwhile.
+            // cp then fails, but has copied all other files.
+            cp.status().context("cannot start cp")?;
         }
     }
     Ok(())
@@ -69,6 +70,7 @@ pub fn copy(profile: Profile, from: &Path, to: &Path) -> Result<()> {
 mod tests {
     use super::*;
     use crate::build::cargo_messages;
+    use crate::step::run;
     use crate::workspace::Workspace;
 
     /// Stable cargo only reads the settings of later versions with `RUSTC_BOOTSTRAP`.
