@@ -199,7 +199,12 @@ fn playbook_installs_a_cluster_that_survives_an_upgrade_and_a_second_run_changes
     let cgroup = Cgroup::new().unwrap();
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
     let hosts = boot_hosts(&lab, &cgroup);
-    let variables = json!({ "lb_package": released, "lb_template": released_template(&lab) });
+    let variables = json!({
+        "lb_package": released,
+        "lb_template": released_template(&lab),
+        // The later runs do not repeat this, as for a cluster from 0.5.0, where it was the default.
+        "lb_delivery": "direct",
+    });
     run_playbook(&lab, &hosts, &variables.to_string());
     expect_writes(&lab, &hosts, address::VIP.octets());
     upgrade_under_load(&lab, &hosts);
