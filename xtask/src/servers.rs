@@ -50,10 +50,12 @@ const SERVERS: [Requirement; 25] = [
     ("pgbouncer", "pgbouncer"),
 ];
 /// What the benchmarks with databases require, in addition to [`BENCHMARK_PROGRAMS`].
-const DATABASE_BENCHMARKS: [Requirement; 7] = [
+const DATABASE_BENCHMARKS: [Requirement; 8] = [
     ("pgbouncer", "pgbouncer"),
     ("redis-server", "redis-server"),
     ("patroni", "patroni"),
+    // The package `patroni` is content with the library of any one store.
+    ("/usr/lib/python3/dist-packages/etcd", "python3-etcd"),
     ("postgres", "postgresql"),
     ("user postgres", "postgresql"),
     ("psql", "postgresql-client"),
