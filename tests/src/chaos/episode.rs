@@ -146,7 +146,7 @@ fn observe(
     drop(injector);
     let stable = fault_result
         .and_then(|()| wait_until_stable(system, &clients, log))
-        .and_then(|()| check_data_paths_are_used(system));
+        .and_then(|()| check_data_paths_are_used(system, cgroup));
 
     let mut operations = clients.stop();
     let probe_results = leader_probe.stop();
@@ -273,12 +273,16 @@ fn wait_until_stable(
 }
 
 /// Checks that the clients' connections take the paths that the layout is meant to test.
-fn check_data_paths_are_used(system: &System) -> Result<()> {
+fn check_data_paths_are_used(system: &System, cgroup: &ThreadCgroup) -> Result<()> {
     let balancer = &system.balancers[0];
     if system.layout == Layout::Proxy {
         ensure!(balancer.status()?.proxied > 0, "no connection is proxied");
         return Ok(());
     }
+    // A connection that was steered in `connect()` is only listed while it is open. Those of the
+    // clients last for half a second, and a busy machine can need longer for the list.
+    let connect = || http::Connection::open(address::WRITE, TIMEOUT);
+    let _lasting = cgroup.enter(|| system.steered_host().enter(connect))?;
     let flows = balancer.lb(&["flows", "--json", "--limit", FLOWS_MAX])?;
     let Flows { flows, .. } = serde_json::from_str(&flows)?;
     // With `connect()`, the server sees the client's own address. A server on a balancer's host
