@@ -17,7 +17,7 @@
 //! | the leader cannot be confirmed for a linearizable read | 503 `{"error":"no_leader"}` |
 //! | the node is not the leader | 503 `{"error":"not_leader","leader":{"id","api"}\|null}` |
 //! | the node was removed from the cluster | 503 `{"error":"removed"}` |
-//! | no quorum confirms a write in time | 504 `{"error":"outcome_unknown"}` |
+//! | no quorum confirms a write in time, or before the node loses the lead | 504 `{"error":"outcome_unknown"}` |
 //!
 //! Every answer has the headers `X-Raft-Node`, `X-Raft-Role` and `X-Raft-Term`.
 
@@ -220,7 +220,9 @@ async fn write(node: &Node, command: Command) -> Result<Written, ApiError> {
             Ok(written)
         }
         Err(WriteError::NotLeader) => Err(ApiError::not_leader(node)),
-        Err(error @ WriteError::OutcomeUnknown(_)) => Err(ApiError::outcome_unknown(error)),
+        Err(error @ (WriteError::OutcomeUnknown(_) | WriteError::LostLead)) => {
+            Err(ApiError::outcome_unknown(error))
+        }
         Err(error @ WriteError::Stopping) => Err(ApiError::unavailable("stopping", error)),
     }
 }

@@ -156,7 +156,7 @@ async fn add(State(node): State<Arc<Node>>, body: Bytes) -> ChangeResult {
         // Add the node as a learner first: a voter with an empty log would count for the quorum and
         // delay all writes.
         let result = node.raft.add_learner(id, member, true).await;
-        result.map_err(|error| change_error(&node, error))?;
+        result.map_err(change_error)?;
         if !voter {
             return Ok(());
         }
@@ -268,17 +268,15 @@ async fn propose_change(
     change: ChangeMembers<NodeId, Member>,
 ) -> Result<(), ApiError> {
     let changed = node.raft.change_membership(change, true).await;
-    changed
-        .map(|_| ())
-        .map_err(|error| change_error(node, error))
+    changed.map(|_| ()).map_err(change_error)
 }
 
-fn change_error(
-    node: &Node,
-    error: RaftError<NodeId, ClientWriteError<NodeId, Member>>,
-) -> ApiError {
+fn change_error(error: RaftError<NodeId, ClientWriteError<NodeId, Member>>) -> ApiError {
     match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => ApiError::not_leader(node),
+        // The node was the leader when the change began, so its entry may be in a log.
+        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => {
+            ApiError::outcome_unknown("this node has lost the lead during the change")
+        }
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
             ApiError::conflict("refused", error)
         }

@@ -7,11 +7,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::ServerState;
 use openraft::error::{ClientWriteError, RaftError};
+use openraft::raft::ClientWriteResponse;
 use thiserror::Error;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::cluster::Raft;
+use crate::cluster::{KvCluster, Raft};
 use crate::kv::{Batch, Command, Outcome};
 
 /// Number of entries that may wait for a quorum. While one is being replicated, the next one is
@@ -38,12 +40,16 @@ pub struct Written {
 /// Why a write was not acknowledged.
 #[derive(Debug, Clone, Error)]
 pub enum WriteError {
-    /// This node is not the leader. Nothing was written.
+    /// This node is not the leader. The write was never appended to a log.
     #[error("this node is not the leader")]
     NotLeader,
     /// No quorum confirmed the write in time. It may still take effect now or later.
     #[error("no quorum confirmed the write within {0:?}")]
     OutcomeUnknown(Duration),
+    /// The node has lost the lead after it had proposed the write. Another node may have a copy, and
+    /// commit it.
+    #[error("this node has lost the lead before a quorum confirmed the write")]
+    LostLead,
     /// The node is stopping.
     #[error("this node is stopping")]
     Stopping,
@@ -162,9 +168,8 @@ async fn propose(raft: &Raft, batch: Vec<QueuedWrite>, limit: Duration) {
         .into_iter()
         .map(|QueuedWrite { command, reply }| (command, reply))
         .unzip();
-    let result = tokio::time::timeout(limit, raft.client_write(Batch::from(commands))).await;
-    let error = match result {
-        Ok(Ok(written)) => {
+    let error = match commit(raft, Batch::from(commands), limit).await {
+        Ok(written) => {
             let (index, term) = (written.log_id.index, written.log_id.leader_id.term);
             for (reply, outcome) in replies.into_iter().zip(written.data.0) {
                 // Fails only if the client no longer waits.
@@ -176,11 +181,29 @@ async fn propose(raft: &Raft, batch: Vec<QueuedWrite>, limit: Duration) {
             }
             return;
         }
-        Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => WriteError::NotLeader,
-        // If Raft has stopped, the entry may already be in its log.
-        Ok(Err(_)) | Err(_) => WriteError::OutcomeUnknown(limit),
+        Err(error) => error,
     };
     for reply in replies {
         let _ = reply.send(Err(error.clone()));
+    }
+}
+
+async fn commit(
+    raft: &Raft,
+    batch: Batch,
+    limit: Duration,
+) -> Result<ClientWriteResponse<KvCluster>, WriteError> {
+    // openraft has the same error for an entry that it has refused, and for one that it has appended
+    // and later removed. So only this test can prove that nothing was appended.
+    if raft.metrics().borrow().state != ServerState::Leader {
+        return Err(WriteError::NotLeader);
+    }
+    match tokio::time::timeout(limit, raft.client_write(batch)).await {
+        Ok(Ok(written)) => Ok(written),
+        Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
+            Err(WriteError::LostLead)
+        }
+        // If Raft has stopped, the entry may already be in its log.
+        Ok(Err(_)) | Err(_) => Err(WriteError::OutcomeUnknown(limit)),
     }
 }

@@ -108,9 +108,12 @@ impl Cluster {
         })
         .await;
         cluster.options.extend(NO_ELECTIONS);
-        for id in 2..=size {
-            cluster.start(id);
-        }
+        // Each new node is a candidate in term 1. If it won and node 1 deposed it, it would have the
+        // longest log, and no node could lead again. In a bare majority, it lacks the vote of node 1.
+        let majority = size / 2 + 1;
+        (2..=majority).for_each(|id| cluster.start(id));
+        cluster.leader().await;
+        (majority + 1..=size).for_each(|id| cluster.start(id));
         eventually("another node leads", async || {
             if cluster.leader().await != 1 {
                 return Some(());

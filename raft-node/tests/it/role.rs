@@ -38,6 +38,37 @@ async fn a_resumed_old_leader_does_not_report_the_leader_role() {
     }
 }
 
+/// In a larger cluster, another node could have a copy of the entry, and commit it later.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_a_new_leader_removes_from_the_log_has_an_unknown_outcome() {
+    let mut cluster = Cluster::of_three(&["--write-timeout", "60s"]).await;
+    let leader = cluster.leader().await;
+    let followers = cluster.others(leader);
+    followers.iter().for_each(|&id| cluster.kill(id));
+    let last_log = async || {
+        let (_, body) = cluster.probe(leader, "/health/detailed").await?;
+        body["last_log"].as_u64()
+    };
+    let before = last_log().await;
+    let (http, api) = (cluster.http.clone(), cluster.members[&leader].api);
+    let write = tokio::spawn(async move {
+        let (uri, body) = (format!("http://{api}/kv"), r#"{"key":"k","value":"v"}"#);
+        (http.send(hyper::Method::POST, &uri, body.into(), 3 * DEADLINE)).await
+    });
+    eventually("the write is in the log", async || {
+        (last_log().await > before).then_some(())
+    })
+    .await;
+
+    cluster.signal(leader, "STOP");
+    followers.iter().for_each(|&id| cluster.start(id));
+    cluster.leader_after(leader).await;
+    cluster.signal(leader, "CONT");
+    let answer = crate::cluster::json(&write.await.unwrap().unwrap());
+    assert_eq!(answer["error"], "outcome_unknown", "{answer}");
+    assert!(answer.to_string().contains("lost the lead"), "{answer}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_without_a_quorum_loses_its_role_and_acknowledges_no_write() {
     let cluster = Cluster::of_three(&["--write-timeout", "600ms"]).await;
