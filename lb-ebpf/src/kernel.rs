@@ -36,6 +36,13 @@ pub fn now() -> Tick {
     clock().tick_at(jiffies())
 }
 
+/// Returns the time of [`now`] in nanoseconds, which do not wrap.
+#[inline(always)]
+pub fn now_ns() -> u64 {
+    let jiffies = jiffies();
+    clock().nanoseconds(jiffies)
+}
+
 /// Sets the clock for packets to the monotonic time. `jiffy` is the length of a jiffy in
 /// nanoseconds.
 #[inline(always)]

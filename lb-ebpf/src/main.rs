@@ -15,6 +15,7 @@ mod firewall;
 mod flows;
 mod global;
 mod kernel;
+mod lease;
 mod log;
 mod maps;
 mod packet;

@@ -21,6 +21,7 @@ use lb_common::tables::firewall::JudgedSyn;
 use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow};
 use lb_common::tables::flow_buckets::{FlowBucket, FlowElement, TableControl};
 use lb_common::tables::layout::{MACS_CAPACITY, Pod};
+use lb_common::tables::lease;
 use lb_common::tables::limit::{CLIENTS_CAPACITY, SourceState};
 use lb_common::tables::link::LinkMtu;
 use lb_common::tables::log::{ConnectionRecord, ENDED_BYTES, LogCounters};
@@ -197,6 +198,9 @@ pub static LOAD: Array<Load> = Array::with_max_entries(TargetId::CAPACITY, 0);
 /// Open connections of each service.
 #[map]
 pub static SERVICE_LOAD: Array<u32> = Array::with_max_entries(ServiceId::ROOM_MIN, 0);
+/// The [lease], for the next agent. The programs read its copy in [`VARIABLES`].
+#[map]
+pub static LEASE: Array<u64> = Array::with_max_entries(lease::CAPACITY, 0);
 /// Two tables, because a program can only have 64 maps: TURNS, the round-robin counter of each service,
 /// and then [SIBLINGS](lb_common::tables::siblings).
 #[map]

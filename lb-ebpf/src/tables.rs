@@ -16,7 +16,7 @@ use lb_common::base::atomic::fetch_add;
 use lb_common::policy::steer::PacketContext;
 use lb_common::tables::event::Urgency;
 use lb_common::tables::filter::{AddressFilter, FilterBit};
-use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion};
+use lb_common::tables::flow::{Flow, FlowKey, HalfOpenFlow, Progress, TargetVersion, Tick};
 use lb_common::tables::layout::{MACS_KNOWN, MACS_VIRTUAL, Pod};
 use lb_common::tables::limit::SourceState;
 use lb_common::tables::link::LinkMtu;
@@ -46,7 +46,7 @@ use crate::maps::{
     ADDRESSES, CpuVariable, DELIVERIES, FRAGMENTS, GENERATIONS, LINK_MTUS, LOAD, MACS, NAT_ENDS,
     NEXT_PEERS, PEER_MACS, SELECTION, SERVICE_LOAD, SLOTS, variable,
 };
-use crate::{admission, kernel, replicate, report};
+use crate::{admission, kernel, lease, replicate, report};
 
 /// Limit of open connections in total. The agent sets it before it loads the program.
 #[unsafe(no_mangle)]
@@ -200,6 +200,11 @@ impl SharedSelection for Maps {
     }
 
     #[inline(always)]
+    fn lacks_agent(&self, id: ServiceId) -> bool {
+        lease::lacks_agent(id)
+    }
+
+    #[inline(always)]
     fn waiting_until(&self, id: ServiceId) -> WaitingUntil {
         read(variables::waiting(id))
     }
@@ -337,6 +342,11 @@ impl SharedTables for Maps {
         if let Some(sender) = copy(variable(variables::sender(index)).map(<*mut _>::cast_const)) {
             *hop = sender.copy_by_words();
         }
+    }
+
+    #[inline(always)]
+    fn time_within_lease(&self) -> Option<Tick> {
+        lease::time_within_lease()
     }
 
     #[inline(always)]

@@ -27,6 +27,7 @@ if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || :
     # After an upgrade. lb-datapath.service is not restarted, so open connections continue.
     if [ "$1" -gt 1 ]; then
+        /usr/share/lb/check-restart || exit 1
         systemctl try-restart lb.service || :
     fi
 fi

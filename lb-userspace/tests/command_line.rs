@@ -43,8 +43,8 @@ fn check_lists_every_problem_and_exits_with_1() {
     let output = lb(directory.path(), &["check", "--config", "lb.toml"]);
     assert_eq!(
         text(&output.stderr),
-        "lb.toml:8:51: interval: 100 has no unit; write \"100ms\" or \"100s\"\n\
-         lb.toml:19:9: route: unknown value \"primary\"; in lb, it is called \"leader\"\n"
+        "lb.toml:7:51: interval: 100 has no unit; write \"100ms\" or \"100s\"\n\
+         lb.toml:18:9: route: unknown value \"primary\"; in lb, it is called \"leader\"\n"
     );
     assert_eq!(text(&output.stdout), "");
     assert_eq!(output.status.code(), Some(1));
@@ -118,7 +118,7 @@ fn check_prints_json() {
     assert_eq!(check(&valid), (Some(0), expected));
     let (code, json) = check(&valid.replace("interval = \"100ms\"", "interval = 100"));
     let message = "interval: 100 has no unit; write \"100ms\" or \"100s\"";
-    let expected = json!([{ "line": 8, "column": 51, "message": message }]);
+    let expected = json!([{ "line": 7, "column": 51, "message": message }]);
     assert_eq!((code, &json["errors"]), (Some(1), &expected));
 }
 

@@ -11,7 +11,7 @@ use crate::packages::{recreate_directory, retry_with_new_package_lists, unpack_w
 use crate::step::{run, step};
 use crate::workspace::Workspace;
 
-const PACKAGES: [&str; 15] = [
+const PACKAGES: [&str; 16] = [
     "bpftool",
     "busybox-static",
     "containerd",
@@ -24,6 +24,7 @@ const PACKAGES: [&str; 15] = [
     "patroni",
     "postgresql",
     "python3",
+    "python3-etcd",
     "redis-server",
     "runc",
     "tini",

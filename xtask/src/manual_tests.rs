@@ -1,6 +1,5 @@
-//! Tests that the manual names the current version, and that its old addresses lead somewhere.
+//! Tests that the manual names the current version, and that the links in messages lead to it.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -38,69 +37,48 @@ fn versions_are_found_but_addresses_are_not() {
 }
 
 #[test]
-fn each_old_address_leads_to_an_existing_page_and_heading() {
-    let (_, list) = &text_files(&["docs/moved.txt"])[0];
-    let problems = problems_of_moves(list);
-    assert!(problems.is_empty(), "\n{}", problems.join("\n"));
+fn the_links_in_messages_alerts_and_examples_lead_to_a_page_and_heading() {
+    let mut count = 0;
+    let sources = ["lb-userspace", "lb-common", "deploy", "examples"];
+    let files = text_files(&sources).into_iter();
+    // The links in Markdown are relative, and have their own test.
+    for (path, text) in files.filter(|(path, _)| !path.ends_with(".md")) {
+        for link in links_in(&text) {
+            assert!(is_in_manual(link), "{path}: {link}");
+            count += 1;
+        }
+    }
+    assert!(count > 20, "only {count} links found");
 }
 
 #[test]
-fn each_kind_of_wrong_move_is_found() {
-    let list = "# a comment\n\na.md README.md#reference\nREADME.md#a design/README.md\n\
-                b.md\nc.md none.md\nd.md README.md#none\nREADME.md#reference README.md\n\
-                a.md README.md\ne.md#a README.md\nf.md ../README.md";
+fn links_are_found_in_sentences_and_urls() {
+    let text =
+        r#"See docs/guides/a.md#b-c. Or "/manual/start/d.md", (../guides/e.md) guides/ f.md"#;
     assert_eq!(
-        problems_of_moves(list),
-        [
-            "b.md: write OLD NEW",
-            "none.md does not exist in docs",
-            "README.md#none does not exist in docs",
-            "README.md#reference still exists, and could not be opened",
-            "a.md has two lines",
-            "e.md#a needs a line for its page",
-            "../README.md does not exist in docs",
-        ]
+        links_in(text),
+        ["guides/a.md#b-c", "start/d.md", "guides/e.md"]
     );
+    assert!(is_in_manual("guides/upgrade.md#several-balancers"));
+    assert!(!is_in_manual("guides/upgrade.md#none") && !is_in_manual("guides/none.md"));
 }
 
-/// Returns the problems of a list in the format of `docs/moved.txt`.
-fn problems_of_moves(list: &str) -> Vec<String> {
-    let mut problems = Vec::new();
-    let mut old_addresses = BTreeSet::new();
-    for line in list.lines() {
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        let Some((old, new)) = line.split_once(' ') else {
-            problems.push(format!("{line}: write OLD NEW"));
-            continue;
-        };
-        if !old_addresses.insert(old) {
-            problems.push(format!("{old} has two lines"));
-        }
-        if is_in_manual(old) {
-            problems.push(format!("{old} still exists, and could not be opened"));
-        }
-        if !is_in_manual(new) {
-            problems.push(format!("{new} does not exist in docs"));
-        }
-        let (page, _) = old.split_once('#').unwrap_or((old, ""));
-        let start = format!("{page} ");
-        let has_redirect = list.lines().any(|other| other.starts_with(&start));
-        if !has_redirect && !is_in_manual(page) {
-            problems.push(format!("{old} needs a line for its page"));
-        }
-    }
-    problems
+/// Returns the addresses of the manual's pages in `text`, relative to `docs`.
+fn links_in(text: &str) -> Vec<&str> {
+    let words = text.split(|letter: char| !letter.is_alphanumeric() && !"/.#-_".contains(letter));
+    let links = words
+        .filter(|word| word.contains(".md"))
+        .filter_map(|word| {
+            let folders = ["start/", "guides/", "reference/", "design/"];
+            let start = folders.iter().find_map(|folder| word.find(folder))?;
+            Some(word[start..].trim_end_matches('.'))
+        });
+    links.collect()
 }
 
 /// Returns true if `docs` has the page of `address`, and the page has its heading.
 fn is_in_manual(address: &str) -> bool {
     let (page, heading) = address.split_once('#').unwrap_or((address, ""));
-    // The agent serves the pages outside of `docs` at other addresses, or not at all.
-    if page.starts_with("../") {
-        return false;
-    }
     let docs = Workspace::locate().unwrap().source("docs");
     let Ok(text) = fs::read_to_string(docs.join(page)) else {
         return false;

@@ -19,11 +19,14 @@ use crate::workspace::Workspace;
 type Requirement = (&'static str, &'static str);
 
 /// What the examples require, in addition to [`BENCHMARK_PROGRAMS`].
-const SERVERS: [Requirement; 25] = [
+const SERVERS: [Requirement; 27] = [
     ("redis-server", "redis-server"),
     ("redis-sentinel", "redis-sentinel"),
     ("patroni", "patroni"),
     ("patronictl", "patroni"),
+    PATRONI_ETCD,
+    // For the clients' libraries.
+    PIP,
     ("pgrep", "procps"),
     ("postgres", "postgresql"),
     ("user postgres", "postgresql"),
@@ -54,8 +57,7 @@ const DATABASE_BENCHMARKS: [Requirement; 8] = [
     ("pgbouncer", "pgbouncer"),
     ("redis-server", "redis-server"),
     ("patroni", "patroni"),
-    // The package `patroni` is content with the library of any one store.
-    ("/usr/lib/python3/dist-packages/etcd", "python3-etcd"),
+    PATRONI_ETCD,
     ("postgres", "postgresql"),
     ("user postgres", "postgresql"),
     ("psql", "postgresql-client"),
@@ -63,6 +65,8 @@ const DATABASE_BENCHMARKS: [Requirement; 8] = [
 ];
 /// The programs that move a VIP between balancers.
 const VIP_DAEMONS: [Requirement; 2] = [("keepalived", "keepalived"), ("bird", "bird2")];
+/// The package `patroni` is content with the library of any one store, such as `python3-pysyncobj`.
+const PATRONI_ETCD: Requirement = ("/usr/lib/python3/dist-packages/etcd", "python3-etcd");
 const DEBOOTSTRAP: Requirement = ("debootstrap", "debootstrap");
 const PIP: Requirement = ("pip3", "python3-pip");
 const RPM: Requirement = ("rpmbuild", "rpm");
@@ -136,8 +140,7 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
             SCAN_PACKAGES,
             ("psql", "postgresql-client"),
         ],
-        Suite::Servers => [&SERVERS[..], &BENCHMARK_PROGRAMS].concat(),
-        Suite::Versions => [&SERVERS[..], &BENCHMARK_PROGRAMS, &[PIP]].concat(),
+        Suite::Servers | Suite::Versions => [&SERVERS[..], &BENCHMARK_PROGRAMS].concat(),
         Suite::DEngine => vec![
             ("protoc", "protobuf-compiler"),
             ("/usr/include/google/protobuf", "libprotobuf-dev"),
@@ -204,6 +207,15 @@ mod tests {
         assert!(!has_postgresql_program(root.path(), "postgres"));
         fs::write(bin.join("postgres"), "").unwrap();
         assert!(has_postgresql_program(root.path(), "postgres"));
+    }
+
+    #[test]
+    fn each_suite_with_patroni_installs_its_library_for_etcd() {
+        for suite in Suite::all() {
+            let needed = requirements(suite);
+            let has_patroni = needed.iter().any(|(_, package)| *package == "patroni");
+            assert_eq!(needed.contains(&PATRONI_ETCD), has_patroni, "{suite:?}");
+        }
     }
 
     #[test]

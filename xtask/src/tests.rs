@@ -136,7 +136,7 @@ fn unsafe_elsewhere(source: &Source) -> Vec<String> {
         .lines()
         .filter(|(_, line)| {
             code(line)
-                .split(|character: char| !character.is_alphanumeric() && character != '_')
+                .split(|character: char| !character.is_alphanumeric() && !"_-".contains(character))
                 .any(|word| word == keyword)
         })
         .map(|(number, _)| format!("line {number}: `{keyword}`, which only some files may use"))

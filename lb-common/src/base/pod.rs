@@ -4,7 +4,7 @@
 /// value. Such a value can be copied from and to bytes.
 ///
 /// # Safety
-/// The type must have these properties. `assert_layout!` checks that there is no padding.
+/// The type must have these properties. `tables/layout.rs` checks them for each struct.
 pub unsafe trait Pod: Copy {}
 
 // SAFETY: an integer has no padding, and every bit pattern is a valid integer.
@@ -15,6 +15,9 @@ unsafe impl Pod for u64 {}
 
 // SAFETY: an integer has no padding, and every bit pattern is a valid integer.
 unsafe impl Pod for u16 {}
+
+// SAFETY: an integer has no padding, and every bit pattern is a valid integer.
+unsafe impl Pod for u8 {}
 
 // SAFETY: an array has no padding between its elements.
 unsafe impl<T: Pod, const N: usize> Pod for [T; N] {}

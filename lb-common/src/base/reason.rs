@@ -167,6 +167,10 @@ reasons! {
     QuietClose = Drop, "quiet_close";
     /// SYN+ACK with which a server answers the path check.
     Probe = Drop, "probe";
+    /// New connection for the route `leader`, but no agent has checked the leader for 60 s.
+    NoAgent = Reset, "no_agent";
+    /// Packet for a leader that no agent has checked for 60 s: the client sends it again.
+    Stalled = Drop, "stalled";
 }
 
 impl Reason {

@@ -88,6 +88,8 @@ pub struct FakeTables<A: Copy = Ipv4> {
     pub service_connections: RefCell<BTreeMap<ServiceId, u32>>,
     /// The deadlines of the queues.
     pub waiting_until: BTreeMap<ServiceId, WaitingUntil>,
+    /// The services that need the lease, if it has ended.
+    pub without_agent: BTreeSet<ServiceId>,
     /// TURNS.
     pub turns: RefCell<BTreeMap<ServiceId, u32>>,
     /// State of the random number generator.
@@ -137,6 +139,7 @@ impl<A: Address> Default for FakeTables<A> {
             loads: RefCell::default(),
             service_connections: RefCell::default(),
             waiting_until: BTreeMap::new(),
+            without_agent: BTreeSet::new(),
             turns: RefCell::default(),
             random: Cell::new(1),
             now_us: Cell::new(0),
@@ -297,6 +300,10 @@ impl<A: Address> SharedSelection for FakeTables<A> {
     fn service_connections(&self, id: ServiceId) -> u32 {
         let counts = self.service_connections.borrow();
         counts.get(&id).copied().unwrap_or_default()
+    }
+
+    fn lacks_agent(&self, id: ServiceId) -> bool {
+        self.without_agent.contains(&id)
     }
 
     fn waiting_until(&self, id: ServiceId) -> WaitingUntil {

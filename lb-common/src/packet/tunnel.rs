@@ -53,12 +53,6 @@ pub fn encapsulate<A: Address, P: Packet>(packet: &mut P, tunnel: &Tunnel<A>) ->
         return None;
     }
     let (_, inner) = packet.window::<A::Header>()?;
-    let length = inner.packet_length() as u16;
-    let outer = A::Header::new(
-        tunnel.source,
-        tunnel.destination,
-        A::Header::ENCAPSULATION_PROTOCOL,
-        length,
-    );
+    let outer = inner.outer(tunnel.source, tunnel.destination);
     packet.encapsulate(&outer)
 }

@@ -106,6 +106,37 @@ pub const fn prefers_proxy(service: &Service) -> bool {
     service.options.contains(Options::PROXY_LOCAL_CLIENTS)
 }
 
+/// The network namespaces in which the agent can reset a socket.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ResetScope(u64);
+
+impl ResetScope {
+    /// All namespaces.
+    pub const ALL: Self = Self(0);
+    /// No namespace.
+    pub const NONE: Self = Self(u64::MAX);
+
+    /// Returns the scope that only has the namespace with this cookie.
+    #[must_use]
+    pub const fn only(namespace: u64) -> Self {
+        Self(namespace)
+    }
+
+    /// Returns true if a socket in this `namespace` may connect directly to a server. Any other socket
+    /// would stay with a former leader, so it must connect to the proxy, or be refused.
+    #[inline(always)]
+    pub fn contains(self, namespace: impl FnOnce() -> u64) -> bool {
+        self.0 == Self::ALL.0 || self.0 == namespace()
+    }
+
+    /// Returns the value for the kernel program's variable.
+    #[must_use]
+    pub const fn to_bytes(self) -> [u8; 8] {
+        self.0.to_ne_bytes()
+    }
+}
+
 /// Logs a connection that got no server with `verdict`, and returns its final verdict.
 #[inline(always)]
 pub fn refuse<A: Address, T: Sockets<A> + Tables<A>>(
@@ -170,7 +201,7 @@ pub fn predict<A: Address, T: Selection<A>>(
     Ok(choice.version.target)
 }
 
-/// Checks the rules and limits, and that a new connection does not overtake those in the queue.
+/// Checks the rules, the limits and the lease, and that a new connection does not overtake those in the queue.
 #[inline(always)]
 fn check_turn<A: Address, T: Selection<A>>(
     tables: &T,
@@ -180,6 +211,10 @@ fn check_turn<A: Address, T: Selection<A>>(
     now: Tick,
 ) -> Result<(), Reason> {
     check_limits(tables, syn, service, tried)?;
+    if tables.lacks_agent(service.id) {
+        cold_path();
+        return Err(Reason::NoAgent);
+    }
     match must_join_queue(tables, service, tried, now) {
         true => Err(Reason::ServiceFull),
         false => Ok(()),

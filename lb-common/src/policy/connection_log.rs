@@ -98,6 +98,7 @@ pub fn log_verdict<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext
         Reason::BackendRefused
         | Reason::HandshakeLost
         | Reason::NoTarget
+        | Reason::NoAgent
         | Reason::TableFull
         | Reason::PortsExhausted
         | Reason::ServersFull
@@ -110,6 +111,7 @@ pub fn log_verdict<A: Address, T: Tables<A>>(tables: &T, context: &PacketContext
         | Reason::Relayed
         | Reason::NotDelivered
         | Reason::QuietClose
+        | Reason::Stalled
         | Reason::Probe
         | Reason::Options
         | Reason::Fragment

@@ -238,6 +238,10 @@ pub fn prepare_rewrite<A: Address, T: Tables<A>>(
     if context.verdict.reason.is_forwarded()
         && let Some(target) = tables.target(context.half_open.flow.target())
     {
+        if must_stall(tables, context, &target) {
+            context.verdict.reason = Reason::Stalled;
+            return 0;
+        }
         context.verdict.reason = set_rewrite(tables, context, &target, context.verdict.reason);
         if !context.verdict.reason.is_forwarded() {
             return 0;
@@ -261,6 +265,26 @@ pub fn prepare_rewrite<A: Address, T: Tables<A>>(
         };
     }
     0
+}
+
+/// Returns true if a client's packet must wait until an agent has checked the leader.
+///
+/// A RST passes, because it is never sent again. A balancer that forwards a packet to a server on this
+/// host has a lease of its own. The server's packets pass, because they may belong to a connection
+/// that such a balancer has taken over.
+#[inline(always)]
+fn must_stall<A: Address, T: Tables<A>>(
+    tables: &T,
+    context: &PacketContext<A>,
+    target: &Target<A>,
+) -> bool {
+    tables.lacks_agent(target.service)
+        && context.half_open.flow.direction() == Direction::Forward
+        && !context.segment.flags.intersects(Flags::RST)
+        && !(tables.has_peers()
+            && target.mode() == Mode::Local
+            && !context.tag.is_detour()
+            && tables.is_peer_mac(context.return_hop.destination))
 }
 
 /// Sets how the packet is rewritten, according to the flow in its context. Returns `reason`, or the

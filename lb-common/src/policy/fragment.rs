@@ -16,6 +16,7 @@ use crate::policy::quiet;
 use crate::policy::steer::forwarding_reason;
 use crate::policy::{closing, header_guard};
 use crate::tables::flow::Direction;
+use crate::tables::peers::Tag;
 use crate::tables::pending_header::PendingHeader;
 use crate::tables::target::Mode;
 use crate::tables::verdict::{Reason, Verdict};
@@ -40,6 +41,9 @@ pub fn parse_fragment<A: Address, P: Packet, T: Tables<A>>(
     let (eth, headers) = packet.window::<FragmentHeaders<A::Header>>()?;
     let fragment = headers.network.tcp_fragment(&headers.extension)?;
     context.may_be_merged = 0;
+    if tables.has_peers() {
+        (context.return_hop.destination, context.tag) = (eth.source, Tag::NONE);
+    }
     let segment = &mut context.segment;
     segment.length = headers.network.packet_length();
     segment.hops = headers.network.hops();

@@ -8,6 +8,8 @@
 //! - An established connection never changes its target.
 //! - Each open connection is counted once.
 
+use core::hint::cold_path;
+
 use crate::base::rounds::rounds;
 use crate::policy::admit::{AdmitResult, PORT_ATTEMPTS};
 use crate::policy::choose::TARGET_ATTEMPTS;
@@ -54,7 +56,16 @@ pub fn find_established<A: Address, T: Tables<A>>(
     {
         return None;
     }
-    let now = clock();
+    let now = match tables.time_within_lease() {
+        Some(now) => now,
+        None => {
+            cold_path();
+            if tables.lacks_agent(target.service) {
+                return None;
+            }
+            clock()
+        }
+    };
     let packet = (headers.tcp.flags, headers.tcp.acknowledgment());
     quiet::record_packet(&entry, packet, || headers.tcp.window == 0, now);
     Some((entry, target))

@@ -31,8 +31,10 @@ impl Clock {
         Tick::from_nanoseconds(self.nanoseconds(jiffies))
     }
 
+    /// Returns the monotonic time at `jiffies`.
     #[inline(always)]
-    const fn nanoseconds(self, jiffies: u64) -> u64 {
+    #[must_use]
+    pub const fn nanoseconds(self, jiffies: u64) -> u64 {
         jiffies
             .wrapping_mul(self.jiffy_ns)
             .wrapping_add(self.offset_ns)

@@ -90,6 +90,7 @@ impl Reason {
             | Self::ServersFull
             | Self::ServiceFull
             | Self::Firewall
+            | Self::Denied
             | Self::TtlExpired
             | Self::Unfinished => Some(Urgency::Trouble),
             Self::Truncated
@@ -110,7 +111,6 @@ impl Reason {
             | Self::UnknownFlow
             | Self::SourceFull
             | Self::SourceRate
-            | Self::Denied
             | Self::Queued
             | Self::HeaderRepeated
             | Self::HeaderPending
@@ -118,6 +118,8 @@ impl Reason {
             | Self::NotDelivered
             | Self::QuietClose
             | Self::Probe
+            | Self::NoAgent
+            | Self::Stalled
             | Self::SynLost
             | Self::StrayReset => None,
         }

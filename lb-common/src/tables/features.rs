@@ -7,7 +7,7 @@ use core::ops::BitOr;
 /// changes.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct FeatureSet(u32);
+pub struct FeatureSet(pub(super) u32);
 
 impl FeatureSet {
     /// No feature.

@@ -155,7 +155,7 @@ pub struct Flow<A> {
     /// Rewritten packets have two addresses. One is stored in the target, and this is the other. In
     /// a forward flow, it is the client's address as the server sees it. In a reply flow, it is the
     /// client's own address.
-    peer: A,
+    pub(super) peer: A,
     /// Checksum delta of the new addresses.
     pub address_delta: u16,
     /// Checksum delta of the new ports.
@@ -172,9 +172,9 @@ pub struct Flow<A> {
     /// [pending header](crate::tables::pending_header).
     pub hop: Hop,
     /// The port that belongs to [`Self::peer`].
-    peer_port: Port,
+    pub(super) peer_port: Port,
     /// The connection's target, and the direction in the highest bit.
-    target_and_direction: u16,
+    pub(super) target_and_direction: u16,
 }
 
 /// The bit in [`Flow::target_and_direction`] for a reply flow.

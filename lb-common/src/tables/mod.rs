@@ -15,6 +15,7 @@ pub mod flow_buckets;
 #[cfg(feature = "user")]
 pub mod flow_table;
 pub mod layout;
+pub mod lease;
 pub mod limit;
 pub mod link;
 pub mod log;
@@ -173,6 +174,12 @@ pub trait SharedTables: SharedSelection {
     /// Copies a stored way back.
     #[inline(always)]
     fn read_sender(&self, _index: u32, _hop: &mut Hop) {}
+    /// Returns the current time if the [lease] is known to last, without a lookup. After `None`, the
+    /// caller must ask [`SharedSelection::lacks_agent`].
+    #[inline(always)]
+    fn time_within_lease(&self) -> Option<Tick> {
+        None
+    }
     /// Returns the timeouts of closed connections.
     fn timeouts(&self) -> Timeouts;
     /// Returns which connections are logged.

@@ -70,6 +70,11 @@ pub trait SharedSelection {
     /// join the service's queue, so that they do not overtake the connections that are already
     /// waiting.
     fn waiting_until(&self, id: ServiceId) -> WaitingUntil;
+    /// Returns true if a service needs the [lease](super::lease), and the lease has ended.
+    #[inline(always)]
+    fn lacks_agent(&self, _: ServiceId) -> bool {
+        false
+    }
     /// Adds an open connection of a service. Returns the previous number.
     fn add_service_connection(&self, id: ServiceId) -> u32;
     /// Subtracts an open connection of a service.

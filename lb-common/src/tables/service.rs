@@ -24,7 +24,7 @@ pub struct Listener<A> {
     pub address: A,
     /// The port.
     pub port: Port,
-    reserved: u16,
+    pub(super) reserved: u16,
 }
 
 impl<A: Address> Listener<A> {
@@ -214,7 +214,7 @@ pub struct SourceKey<A> {
     pub address: A,
     /// The service.
     pub service: ServiceId,
-    reserved: u16,
+    pub(super) reserved: u16,
 }
 
 impl<A: Address> SourceKey<A> {
@@ -234,9 +234,9 @@ impl<A: Address> SourceKey<A> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Prefix<A> {
     /// The service's ID in network order. The prefix always includes all of its bits.
-    service: u32,
+    pub(super) service: u32,
     /// The address.
-    address: A,
+    pub(super) address: A,
 }
 
 impl<A: Address> Prefix<A> {

@@ -7,6 +7,7 @@
 use core::marker::PhantomData;
 
 use crate::tables::layout::Pod;
+use crate::tables::lease;
 use crate::tables::log::LogSampling;
 use crate::tables::peers::SENDERS_CAPACITY;
 use crate::tables::queue::{AdmissionTarget, ReservedIndex, WaitingUntil};
@@ -27,7 +28,8 @@ const MAC_CACHE: u32 = 3;
 const WAITING: u32 = MAC_CACHE + MAC_CACHE_CAPACITY;
 const SENDERS: u32 = WAITING + ServiceId::CAPACITY;
 const WATCHES: u32 = SENDERS + SENDERS_CAPACITY;
-const RESERVED: u32 = WATCHES + WATCHES_CAPACITY;
+const LEASE: u32 = WATCHES + WATCHES_CAPACITY;
+const RESERVED: u32 = LEASE + lease::CAPACITY;
 
 /// The size of the map.
 pub const CAPACITY: u32 = RESERVED;
@@ -66,6 +68,12 @@ pub const fn sender(index: u32) -> Variable<Hop> {
 #[inline(always)]
 pub const fn handshake_watch(id: TargetId) -> Variable<u32> {
     Variable::at(WATCHES + id.0 % WATCHES_CAPACITY)
+}
+
+/// Returns a word of the [lease].
+#[inline(always)]
+pub const fn lease_word(index: u32) -> Variable<u64> {
+    Variable::at(LEASE + index)
 }
 
 /// Returns a number of admitted connections that are not counted yet.
@@ -144,6 +152,7 @@ mod tests {
             .chain((0..ServiceId::CAPACITY).map(|id| waiting(ServiceId(id as u16)).0))
             .chain((0..SENDERS_CAPACITY).map(|index| sender(index).0))
             .chain((0..WATCHES_CAPACITY).map(|id| handshake_watch(TargetId(id)).0))
+            .chain((0..lease::CAPACITY).map(|index| lease_word(index).0))
             .chain((0..ReservedIndex::CAPACITY).map(|index| reserved(ReservedIndex(index)).0));
         assert!(indexes.eq(0..ADMISSION_CAPACITY));
     }

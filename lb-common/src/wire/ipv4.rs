@@ -32,8 +32,8 @@ pub struct Ipv4Header {
     pub protocol: u8,
     /// The header's checksum.
     pub checksum: u16,
-    source: [u16; 2],
-    destination: [u16; 2],
+    pub(crate) source: [u16; 2],
+    pub(crate) destination: [u16; 2],
 }
 
 const SOURCE: usize = offset_of!(Ipv4Header, source);
@@ -169,6 +169,19 @@ impl NetworkHeader for Ipv4Header {
             source: split(source.0),
             destination: split(destination.0),
             ..Self::default()
+        };
+        header.checksum = header.sum().checksum();
+        header
+    }
+
+    #[inline(always)]
+    fn outer(&self, source: Ipv4, destination: Ipv4) -> Self {
+        let length = self.packet_length() as u16;
+        let plain = Self::new(source, destination, Self::ENCAPSULATION_PROTOCOL, length);
+        let mut header = Self {
+            traffic_class: self.traffic_class,
+            checksum: 0,
+            ..plain
         };
         header.checksum = header.sum().checksum();
         header

@@ -25,8 +25,8 @@ pub struct Ipv6Header {
     pub next_header: u8,
     /// Hop limit.
     pub hop_limit: u8,
-    source: [[u16; 2]; 4],
-    destination: [[u16; 2]; 4],
+    pub(crate) source: [[u16; 2]; 4],
+    pub(crate) destination: [[u16; 2]; 4],
 }
 
 impl Ipv6Header {
@@ -143,6 +143,16 @@ impl NetworkHeader for Ipv6Header {
             source: store(source),
             destination: store(destination),
             ..Self::default()
+        }
+    }
+
+    #[inline(always)]
+    fn outer(&self, source: Ipv6, destination: Ipv6) -> Self {
+        let length = self.packet_length() as u16;
+        Self {
+            version_class: self.version_class,
+            class_label: self.class_label & 0xf0,
+            ..Self::new(source, destination, Self::ENCAPSULATION_PROTOCOL, length)
         }
     }
 }

@@ -78,6 +78,10 @@ pub trait NetworkHeader: Pod + Default + 'static {
 
     /// Creates the header of a new packet with `payload` bytes of `protocol`.
     fn new(source: Self::Address, destination: Self::Address, protocol: u8, payload: u16) -> Self;
+
+    /// Creates the outer header for this packet in a tunnel. It has the packet's DSCP and ECN, so that
+    /// the network treats both alike (RFC 2983, RFC 6040).
+    fn outer(&self, source: Self::Address, destination: Self::Address) -> Self;
 }
 
 /// TTL of packets that the balancer creates (recommended by RFC 1700).

@@ -191,7 +191,7 @@ impl Header {
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
 pub struct HeaderSegment<N> {
-    headers: Headers<N>,
+    pub(crate) headers: Headers<N>,
     pub(crate) options: [[u16; 2]; 3],
     pub(crate) payload: [u16; Header::LENGTH_MAX / 2],
 }

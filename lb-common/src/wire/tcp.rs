@@ -160,7 +160,7 @@ impl BitOr for Flags {
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TcpOptions {
-    words: [u16; Self::LENGTH_MAX / 2],
+    pub(crate) words: [u16; Self::LENGTH_MAX / 2],
 }
 
 impl TcpOptions {

@@ -15,6 +15,7 @@ mod closing;
 mod connect;
 mod fixtures;
 mod fragments;
+mod lease;
 mod local;
 mod mtu;
 mod multipath;

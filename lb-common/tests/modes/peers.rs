@@ -5,6 +5,7 @@ use lb_common::packet::nat::PartialChecksum;
 use lb_common::tables::flow::Tick;
 use lb_common::tables::layout::bytes_of;
 use lb_common::tables::peers::{NextPeer, Tag};
+use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::{Hop, Mode, TargetId};
 use lb_common::tables::verdict::{PacketAction, Reason};
 use lb_common::wire::addr::Mac;
@@ -57,7 +58,9 @@ fn syn<A: Family>() -> Vec<u8> {
 }
 
 fn the_handshake_passes_both_balancers_and_the_data_does_not<A: Family>() {
-    let (mut sender, receiver) = (sender::<A>(), receiver::<A>());
+    let (mut sender, mut receiver) = (sender::<A>(), receiver::<A>());
+    // Only the sender needs an agent.
+    receiver.without_agent.insert(ServiceId(3));
     let (_, forwarded) = receive(&sender, &syn::<A>());
     assert_eq!(headers::<A>(&forwarded).key(), key());
     assert_eq!(tag::<A>(&forwarded), Tag::delivery(ID));

@@ -22,7 +22,7 @@ use aya_ebpf::helpers::generated::{bpf_get_netns_cookie, bpf_get_socket_cookie, 
 use aya_ebpf::programs::{SockAddrContext, SockContext, SockOpsContext};
 use lb_common::base::atomic::increment;
 use lb_common::policy::connect::{
-    connect, needs_header, peer_address, prefers_proxy, refuse, release, synthetic_syn,
+    ResetScope, connect, needs_header, peer_address, prefers_proxy, refuse, release, synthetic_syn,
 };
 use lb_common::tables::counters::service_verdict_index;
 use lb_common::tables::flow::FlowKey;
@@ -46,6 +46,10 @@ const REJECT: i32 = 0;
 #[unsafe(no_mangle)]
 static HOST_NETWORK_ONLY: u8 = 0;
 
+/// Only sockets in these network namespaces connect directly to a server.
+#[unsafe(no_mangle)]
+static RESET_SCOPE: ResetScope = ResetScope::ALL;
+
 const TCP: u32 = 6;
 const AF_INET: u32 = 2;
 const AF_INET6: u32 = 10;
@@ -59,7 +63,7 @@ pub fn connect4(context: &SockAddrContext) -> i32 {
         return ALLOW;
     }
     release_earlier(cookie(context), AF_INET);
-    steer_connect::<Ipv4>(context)
+    steer::<Ipv4>(context)
 }
 
 /// Handles `connect()` of an IPv6 socket, which may connect to an IPv4-mapped address.
@@ -70,9 +74,44 @@ pub fn connect6(context: &SockAddrContext) -> i32 {
     }
     release_earlier(cookie(context), AF_INET6);
     match address::is_mapped(context.sock_addr) {
-        true => steer_connect::<MappedIpv4>(context),
-        false => steer_connect::<Ipv6>(context),
+        true => steer::<MappedIpv4>(context),
+        false => steer::<Ipv6>(context),
     }
+}
+
+#[inline(always)]
+fn steer<F: SocketAddress>(context: &SockAddrContext) -> i32 {
+    let scope = kernel::setting(&RESET_SCOPE);
+    // SAFETY: the context is the one that the kernel called us with.
+    match scope.contains(|| unsafe { bpf_get_netns_cookie(context.as_ptr()) }) {
+        true => steer_connect::<F>(context),
+        false => require_proxy::<F>(context),
+    }
+}
+
+/// Sends a connection for a service to the proxy, or refuses it. This is not part of [`steer_connect`],
+/// which has no stack to spare.
+#[inline(never)]
+fn require_proxy<F: SocketAddress>(context: &SockAddrContext) -> i32 {
+    let sock_addr: *mut bpf_sock_addr = context.sock_addr;
+    let (vip, port) = (F::address(sock_addr), address::port(sock_addr));
+    if !F::Address::is_used()
+        || proxy::host::<F::Address>().is_some_and(|host| host.is_abandoned(kernel::now()))
+    {
+        return ALLOW;
+    }
+    let Some(service) = Selection::<F::Address>::service(&Maps, &Listener::new(vip, port)) else {
+        return ALLOW;
+    };
+    let cookie = cookie(context);
+    let syn = synthetic_syn(F::bound_address(sock_addr), vip, port, cookie);
+    if proxy::divert::<F>(context, cookie, &syn.key, false) {
+        return ALLOW;
+    }
+    count(&Verdict::for_service(Reason::NoTarget, service.id));
+    // SAFETY: the helper takes a number, and changes the result of the system call.
+    unsafe { bpf_set_retval(REFUSED) };
+    REJECT
 }
 
 /// Releases an earlier connection of a socket that connects again.

@@ -30,22 +30,34 @@ const USAGE_WARNING_PERCENT: u64 = 90;
 /// Maximum number of names that a message lists. Further names are only counted.
 const NAMES_MAX: usize = 3;
 
-/// The verdict reasons that show a lack of capacity, each with a description and a fix.
-const REFUSALS: [(Reason, &str, &str); 3] = [
+// Sections of the manual for several messages.
+const CHECK_RESULTS: &str = "guides/checks.md#check-results";
+const FULL_TABLE: &str = "guides/limits.md#connection-table-full";
+const IDENTITY: &str = "guides/clusters.md#identity";
+const NO_LEADER: &str = "guides/troubleshooting.md#there-is-no-leader";
+const OVERRIDES: &str = "guides/changes.md#overrides";
+const PODS: &str = "guides/kubernetes.md#servers-from-the-kubernetes-api";
+
+/// The verdict reasons that show a lack of capacity, each with a description, a fix and a section
+/// of the manual.
+const REFUSALS: [(Reason, &str, &str, &str); 3] = [
     (
         Reason::PortsExhausted,
         "all source ports for a server are in use",
         "Add addresses to `snat.addresses`.",
+        "guides/limits.md#source-ports",
     ),
     (
         Reason::ServersFull,
         "all servers have reached their limit",
         "Add servers, or increase their `max_connections`.",
+        "guides/limits.md#connection-limits",
     ),
     (
         Reason::ServiceFull,
         "a service has reached its limit",
         "Increase its `max_connections`, or that in `[limits]`.",
+        "guides/limits.md#connection-limits",
     ),
 ];
 
@@ -65,6 +77,9 @@ pub struct Concern {
     pub what: String,
     /// How to fix it, or its effect.
     pub mend: String,
+    /// Its section of the manual, below `/manual/` on the web port: `guides/changes.md#reload`.
+    #[serde(default)]
+    pub manual: String,
 }
 
 words! {
@@ -95,6 +110,7 @@ impl Status {
             concerns.push(urgent_concern(
                 "Clients cannot reach this balancer.",
                 why.join(" "),
+                "guides/troubleshooting.md#no-client-can-connect",
             ));
         }
         concerns.extend(
@@ -142,6 +158,7 @@ impl Status {
             concerns.push(important_concern(
                 format!("The agent's log is {error}."),
                 fix,
+                "reference/cli.md#log",
             ));
         }
         concerns.extend(self.overrides_in_force());
@@ -165,15 +182,19 @@ impl Status {
     #[must_use]
     pub fn unused_file(&self) -> Option<Concern> {
         let error = self.reload_error.as_ref()?;
-        let summary = match self.uses_last_valid_file {
-            true => "the agent runs with the last valid file, because it cannot start with its own",
-            false => "the last reload failed",
+        let (summary, section) = match self.uses_last_valid_file {
+            true => (
+                "the agent runs with the last valid file, because it cannot start with its own",
+                "guides/changes.md#the-last-valid-file",
+            ),
+            false => ("the last reload failed", "guides/changes.md#reload"),
         };
         let fix = "Correct the file, and run `lb reload`. Until then, the previous configuration \
                    stays in use.";
         Some(important_concern(
             sentence(&format!("{summary}: {error}")),
             fix,
+            section,
         ))
     }
 
@@ -219,6 +240,7 @@ impl Status {
             Some(important_concern(
                 format!("{name} is paused for another {remaining}: new connections wait."),
                 format!("`lb resume {name}` ends the pause."),
+                "guides/changes.md#pause-a-service",
             ))
         })
     }
@@ -229,7 +251,11 @@ impl Status {
         let problem = pool.problem.as_ref()?;
         if pool.leader.is_some() {
             let summary = format!("There is a problem with the leader of {}.", pool.name);
-            return Some(important_concern(summary, sentence_about(pool, problem)));
+            return Some(important_concern(
+                summary,
+                sentence_about(pool, problem),
+                "reference/leader-decision.md#the-decision",
+            ));
         }
         let needs_leader = |service: &ServiceStatus| {
             service.route == Route::Leader
@@ -238,7 +264,11 @@ impl Status {
         };
         let is_reported = self.services.iter().any(needs_leader);
         (!is_reported).then(|| {
-            important_concern(format!("{} has no leader.", pool.name), leader_advice(pool))
+            important_concern(
+                format!("{} has no leader.", pool.name),
+                leader_advice(pool),
+                NO_LEADER,
+            )
         })
     }
 
@@ -246,7 +276,7 @@ impl Status {
         if self.overrides.len() > NAMES_MAX {
             let summary = format!("{} servers have overrides.", self.overrides.len());
             let fix = "`lb status` lists them, and `lb clear` removes them.";
-            return vec![note(summary, fix)];
+            return vec![note(summary, fix, OVERRIDES)];
         }
         let notes = self.overrides.iter().map(|server_override| {
             let server = format!("{}/{}", server_override.pool, server_override.server);
@@ -254,6 +284,7 @@ impl Status {
             note(
                 format!("{server} has an override: {summary}."),
                 format!("`lb clear {server}` removes it."),
+                OVERRIDES,
             )
         });
         notes.collect()
@@ -269,6 +300,7 @@ fn silent_targets(service: &ServiceStatus) -> Option<Concern> {
         mend: "The server's firewall must admit the source address of these connections: with [peers], the VIP. \
                A firewall on the way, such as the provider's, must let the replies reach the source ports in snat.ports, \
             which by default are below 32768. A full listen queue has the same effect.".to_owned(),
+        manual: "guides/firewall.md#the-servers-firewalls".to_owned(),
     })
 }
 
@@ -280,6 +312,7 @@ fn remaining_sessions(target: &MovingStatus) -> Concern {
         return note(
             format!("{pool}/{server} keeps {connections} of {service}."),
             "It passes its checks; the service only prefers another one for new connections.",
+            "guides/failover.md#open-connections",
         );
     }
     important_concern(
@@ -291,6 +324,7 @@ fn remaining_sessions(target: &MovingStatus) -> Concern {
         format!(
             "lb only moves idle ones; `on_change = \"move\"` also resets the others. `lb pause {service} --drain -- true` does that once, but on all servers."
         ),
+        "guides/failover.md#readers",
     )
 }
 
@@ -311,6 +345,7 @@ fn uneven_load(service: &ServiceStatus) -> Option<Concern> {
             "`lb rebalance {}` evens them out.",
             service.name.without_address()
         ),
+        manual: "guides/connection-pools.md#rebalance-a-service".to_owned(),
     })
 }
 
@@ -328,11 +363,16 @@ fn leader_advice(pool: &PoolStatus) -> String {
         {
             "No server that lb can check claims to lead, so it may be one of the others.".to_owned()
         }
-        NO_CLAIM => format!(
-            "{} {}",
-            sentence(NO_CLAIM),
-            pool.advice.no_leader.as_deref().unwrap_or(general)
-        ),
+        NO_CLAIM => {
+            let advice = pool.advice.no_leader.as_deref().unwrap_or(general);
+            let newcomer = match pool.members {
+                None => {
+                    " If the leader is a server that the file does not name, add it, or set `discover`."
+                }
+                Some(_) => "",
+            };
+            format!("{} {advice}{newcomer}", sentence(NO_CLAIM))
+        }
         problem => sentence_about(pool, problem),
     }
 }
@@ -350,7 +390,7 @@ fn refused_servers(pool: &PoolStatus) -> impl Iterator<Item = Concern> {
     by_reason.into_values().filter_map(|servers| {
         let verb = if servers.len() == 1 { "gets" } else { "get" };
         let summary = format!("{} {verb} no clients.", names_in_pool(pool, &servers));
-        Some(important_concern(summary, refusal(servers[0])?))
+        Some(important_concern(summary, refusal(servers[0])?, IDENTITY))
     })
 }
 
@@ -371,7 +411,7 @@ fn outdated_file(pool: &PoolStatus, has_file: bool) -> Option<Concern> {
         "Without its stored state, lb would not find the cluster. Write the current servers into the {source}, and {command}."
     );
     pool.has_outdated_file
-        .then(|| important_concern(summary, fix))
+        .then(|| important_concern(summary, fix, "guides/clusters.md#members"))
 }
 
 /// Returns a message if the servers of a pool may be outdated.
@@ -379,7 +419,7 @@ fn unlisted_pods(pool: &PoolStatus) -> Option<Concern> {
     let problem = pool.pods_problem.as_ref()?;
     let summary = sentence(&format!("the pods of {} are unknown: {problem}", pool.name));
     let effect = "Its last known servers stay in use, and are still checked.";
-    Some(important_concern(summary, effect))
+    Some(important_concern(summary, effect, PODS))
 }
 
 /// Returns messages about servers that are UP, but get no connections or too few.
@@ -399,7 +439,11 @@ fn impaired_servers(pool: &PoolStatus) -> Vec<Concern> {
             "There is no route to {}.",
             names_in_pool(pool, &unreachable)
         );
-        concerns.push(important_concern(summary, sentence(reason)));
+        concerns.push(important_concern(
+            summary,
+            sentence(reason),
+            "guides/network.md#routes-to-the-servers",
+        ));
     }
     let disconnected: Vec<_> = up().filter(|server| server.is_disconnected).collect();
     if !disconnected.is_empty() {
@@ -408,7 +452,11 @@ fn impaired_servers(pool: &PoolStatus) -> Vec<Concern> {
             names_in_pool(pool, &disconnected)
         );
         let fix = "Check the replication. Until it works, other servers are preferred for reads.";
-        concerns.push(important_concern(summary, fix));
+        concerns.push(important_concern(
+            summary,
+            fix,
+            "reference/leader-decision.md#replicas-that-get-no-reads",
+        ));
     }
     let lagging: Vec<_> = up().filter(|server| server.lagging).collect();
     if !lagging.is_empty() {
@@ -425,6 +473,7 @@ fn impaired_servers(pool: &PoolStatus) -> Vec<Concern> {
         concerns.push(important_concern(
             summary,
             lag.unwrap_or_default() + "Check their replication.",
+            "reference/leader-decision.md#replicas-that-get-no-reads",
         ));
     }
     concerns
@@ -458,8 +507,12 @@ fn new_rejections(verdicts: &[VerdictStats], earlier: &[VerdictStats]) -> Vec<Co
         previous.is_some_and(|previous| packets(verdicts, reason) > Some(previous))
     });
     increased
-        .map(|(_, cause, fix)| {
-            urgent_concern(format!("New connections are rejected: {cause}."), fix)
+        .map(|(_, cause, fix, section)| {
+            urgent_concern(
+                format!("New connections are rejected: {cause}."),
+                fix,
+                section,
+            )
         })
         .collect()
 }
@@ -467,32 +520,34 @@ fn new_rejections(verdicts: &[VerdictStats], earlier: &[VerdictStats]) -> Vec<Co
 fn table_usage(table: &TableStats) -> Option<Concern> {
     if table.refuses {
         let summary = "New connections are rejected: the connection table is full.";
-        return Some(urgent_concern(summary, FULL_TABLE_FIX));
+        return Some(urgent_concern(summary, FULL_TABLE_FIX, FULL_TABLE));
     }
     let percent = table.used_percent;
     let summary = format!("The connection table is {percent} % full.");
-    (percent >= USAGE_WARNING_PERCENT).then(|| important_concern(summary, FULL_TABLE_FIX))
+    (percent >= USAGE_WARNING_PERCENT)
+        .then(|| important_concern(summary, FULL_TABLE_FIX, FULL_TABLE))
 }
 
-fn urgent_concern(summary: impl Into<String>, fix: impl Into<String>) -> Concern {
+fn urgent_concern(summary: impl Into<String>, fix: impl Into<String>, manual: &str) -> Concern {
     Concern {
         urgency: Urgency::Now,
         what: summary.into(),
         mend: fix.into(),
+        manual: manual.to_owned(),
     }
 }
 
-fn important_concern(summary: impl Into<String>, fix: impl Into<String>) -> Concern {
+fn important_concern(summary: impl Into<String>, fix: impl Into<String>, manual: &str) -> Concern {
     Concern {
         urgency: Urgency::Soon,
-        ..urgent_concern(summary, fix)
+        ..urgent_concern(summary, fix, manual)
     }
 }
 
-fn note(summary: impl Into<String>, effect: impl Into<String>) -> Concern {
+fn note(summary: impl Into<String>, effect: impl Into<String>, manual: &str) -> Concern {
     Concern {
         urgency: Urgency::Note,
-        ..urgent_concern(summary, effect)
+        ..urgent_concern(summary, effect, manual)
     }
 }
 

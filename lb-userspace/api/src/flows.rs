@@ -17,7 +17,6 @@ pub struct Flows {
     pub truncated: bool,
     /// The clients with the most connections, at most five. With more than 4096 clients, a count
     /// can be too low by 1/4096 of all connections.
-    #[serde(default)]
     pub clients: Vec<ClientFlows>,
 }
 

@@ -9,7 +9,6 @@ use crate::Role;
 
 /// What the agent remembers about the cluster of a pool, also after a reboot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Knowledge {
     /// The identity of the cluster, if its servers report one.
     pub cluster: Option<String>,
@@ -39,7 +38,6 @@ pub struct StoredReport {
     /// Time since it first reported this.
     pub since_ms: u64,
     /// The last leader, if this server has lost against it and has made the same claim ever since.
-    #[serde(default)]
     pub lost_against: Option<String>,
 }
 

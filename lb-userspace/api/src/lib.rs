@@ -1,8 +1,11 @@
 //! JSON data of the admin API, version 1: messages between the agent and the command line.
 //!
 //! Fields that end in `_ms` are times in milliseconds. Counters start when the BPF maps are
-//! created, which may be before the start of the agent. A later release may add fields, but never
-//! renames or removes them, and clients must ignore unknown fields.
+//! created, which may be before the start of the agent. A later release may add fields, so clients
+//! must ignore unknown fields.
+//!
+//! A new command must read the answers of the last release's agent, so a field that this agent lacks
+//! needs `#[serde(default)]`.
 
 mod change;
 mod checks;
@@ -18,6 +21,7 @@ mod peer;
 mod rate;
 mod ready;
 mod rebalance;
+pub mod sample;
 mod sessions;
 mod text;
 mod trace;
@@ -42,7 +46,7 @@ pub use flows::{
 pub use haproxy::{COLUMNS, HaproxyAction, interpret_haproxy_command, show_stat};
 pub use knowledge::{ForgetRequest, Knowledge, StoredReport};
 pub use lb_config::AdminState;
-use lb_config::{Algorithm, Hook, Mode, PoolName, Route, Server, ServerName, ServiceName, words};
+use lb_config::{Algorithm, Hook, Mode, PoolName, Route, ServerName, ServiceName, words};
 pub use peer::{
     Difference, DrainingTarget, LinkFailure, MissingConnections, PeerReport, PeerStatus,
 };
@@ -55,15 +59,6 @@ pub use text::{count, printable};
 pub use trace::{Trace, TraceClient, TraceOutcome, TraceQuery, TraceServer, TraceShare, TraceStep};
 
 /// Default for agents that do not report a weight.
-const fn default_weight() -> u32 {
-    Server::WEIGHT
-}
-
-/// Default for agents that do not report slow start.
-const fn default_warmth() -> u32 {
-    100
-}
-
 /// `GET /v1/status`: the current state of the agent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
@@ -72,7 +67,6 @@ pub struct Status {
     /// Network interfaces with the XDP or TC program: `eth0, eth1`. Empty: none.
     pub interface: String,
     /// Cgroup for which connections of this host's own processes are balanced in `connect()`.
-    #[serde(default)]
     pub cgroup: Option<String>,
     /// Hook of the program on the network interfaces.
     pub hook: Hook,
@@ -91,61 +85,44 @@ pub struct Status {
     /// The pools, ordered by name.
     pub pools: Vec<PoolStatus>,
     /// Targets that get no new connections, with connections that are reset at a deadline.
-    #[serde(default)]
     pub draining: Vec<DrainingStatus>,
     /// Targets that were reset, and may still have connections of local clients.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resetting: Vec<DrainingTarget>,
     /// Targets that get no new connections, with connections that stay until they are idle.
-    #[serde(default)]
     pub moving: Vec<MovingStatus>,
     /// All targets that have connections and get no new ones.
-    #[serde(default)]
     pub fates: Vec<FateStatus>,
     /// Changes by operators at run time, ordered by pool and server.
-    #[serde(default)]
     pub overrides: Vec<OverrideStatus>,
     /// Why the agent cannot write its log, and how many lines are lost.
-    #[serde(default)]
     pub log_trouble: Option<String>,
     /// Why the last reload failed. `None`: the configuration file is in use as it was last read.
-    #[serde(default)]
     pub reload_error: Option<String>,
     /// True if the agent could not start with its configuration file, and runs with the last valid
     /// file. `reload_error` has the reason.
-    #[serde(default)]
     pub uses_last_valid_file: bool,
     /// State of the connection log. `None`: it is not enabled.
-    #[serde(default)]
     pub connection_log: Option<ConnectionLogStats>,
     /// Delay of the agent's main loop in its last iteration.
-    #[serde(default)]
     pub delay_ms: u64,
     /// Reasons why clients cannot reach the VIPs of this host, independent of the servers. One
     /// sentence each.
-    #[serde(default)]
     pub problems: Vec<String>,
     /// Messages about this host that are not among `problems`, because clients reach it. They are
     /// also in `concerns`. An urgent one means that a feature of the configuration does not work.
-    #[serde(default)]
     pub host_concerns: Vec<Concern>,
     /// True if new connections are rejected because the connection table is full.
-    #[serde(default)]
     pub table_full: bool,
     /// Connections in the proxy, including those that wait. They end if this host or the agent fails.
-    #[serde(default)]
     pub proxied: u64,
     /// With `[peers]`: those of them that end if the VIPs move.
-    #[serde(default)]
     pub proxied_at_vips: u64,
     /// Messages for the operator, the most urgent first.
-    #[serde(default)]
     pub concerns: Vec<Concern>,
     /// Replication of connections. `None`: no other balancer is configured.
-    #[serde(default)]
     pub peer: Option<PeerStatus>,
     /// Replication to each other balancer. [`Self::peer`] is the first of them.
-    #[serde(default)]
     pub peers: Vec<PeerStatus>,
     /// What `lb ready` compares with the other balancers. `None`: there is no `[peers]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -223,7 +200,6 @@ pub struct DrainingStatus {
     /// Name of the server. If it is no longer configured: its address.
     pub server: ServerName,
     /// Pool of the server. `None`: the service is no longer configured.
-    #[serde(default)]
     pub pool: Option<PoolName>,
     /// Address of the server.
     pub address: SocketAddr,
@@ -231,9 +207,8 @@ pub struct DrainingStatus {
     pub connections: u64,
     /// Time until the remaining connections are reset.
     pub reset_in_ms: u64,
-    /// What they are doing. `None`: the agent is of an earlier release.
-    #[serde(default)]
-    pub sessions: Option<BusySessions>,
+    /// What they are doing.
+    pub sessions: BusySessions,
 }
 
 /// A service and its targets.
@@ -248,7 +223,6 @@ pub struct ServiceStatus {
     /// How a server is selected.
     pub algorithm: Algorithm,
     /// How packets reach its servers.
-    #[serde(default)]
     pub mode: Mode,
     /// Name of its pool.
     pub pool: PoolName,
@@ -259,23 +233,19 @@ pub struct ServiceStatus {
     pub resumes_in_ms: Option<u64>,
     /// Targets for new connections, ordered by server.
     pub targets: Vec<TargetStatus>,
-    /// Open connections, including those to servers that get no new ones. `None`: not counted.
-    #[serde(default)]
-    pub connections: Option<u64>,
+    /// Open connections, including those to servers that get no new ones.
+    pub connections: u64,
     /// True if a target has had far fewer connections than its share for a minute.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_imbalanced: bool,
     /// Its queue. `None`: the service has no queue.
-    #[serde(default)]
     pub queue: Option<QueueStatus>,
     /// True if connections only wait for a server that is full, and are rejected if there is none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub queues_only_if_full: bool,
     /// Limit of open connections. `None`: it has no limit of its own.
-    #[serde(default)]
     pub max_connections: Option<u32>,
     /// Time since the last change of `state`, or since the start of the agent.
-    #[serde(default)]
     pub since_ms: u64,
 }
 
@@ -295,7 +265,6 @@ pub struct QueueStatus {
     /// Connections that were rejected after the timeout, or because the queue was full.
     pub rejected: u64,
     /// Connections that were sent to a server that did not answer within the timeout.
-    #[serde(default)]
     pub unanswered: u64,
     /// Connections that the client gave up.
     pub abandoned: u64,
@@ -351,19 +320,14 @@ pub struct PoolStatus {
     pub term: Option<u64>,
     /// How long the current leader has led, or how long there has been none. A restart of the agent
     /// does not reset this time.
-    #[serde(default)]
     pub leader_since_ms: Option<u64>,
     /// Number of leader changes.
-    #[serde(default)]
     pub leader_changes: u64,
     /// Total time without a leader.
-    #[serde(default)]
     pub without_leader_ms: u64,
     /// True if the servers are asked for their roles.
-    #[serde(default)]
     pub has_roles: bool,
     /// Statistics about the checks of its servers.
-    #[serde(default)]
     pub checks: CheckStats,
     /// Why there is no leader, or another problem with the leader decision.
     pub problem: Option<String>,
@@ -375,25 +339,21 @@ pub struct PoolStatus {
     pub read_note: Option<Concern>,
     /// Source and age of the cluster's member list, or why there is none. `None`: the servers are
     /// from the configuration file.
-    #[serde(default)]
     pub members: Option<String>,
     /// Why the pods of the pool's Kubernetes Service are unknown, or cannot be used.
-    #[serde(default)]
     pub pods_problem: Option<String>,
     /// What the agent has stored about the cluster. `None`: the pool has no roles and no identity.
-    #[serde(default)]
     pub knowledge: Option<Knowledge>,
     /// True if the cluster has a leader, but none of the file's servers is a member any more.
-    #[serde(default)]
     pub has_outdated_file: bool,
     /// The server that leads, or has led last.
-    #[serde(default)]
     pub last_leader: Option<ServerName>,
     /// True if no server can be checked, so that a failover would not be seen.
-    #[serde(default)]
     pub is_blind: bool,
-    /// The parts of messages that depend on its system.
+    /// True if a switchover loses the writes of open connections, so that a pause with a command drains them.
     #[serde(default)]
+    pub loses_writes_in_switchover: bool,
+    /// The parts of messages that depend on its system.
     pub advice: lb_config::Advice,
     /// The servers, in the order of the configuration file or of the member list.
     pub servers: Vec<ServerStatus>,
@@ -412,16 +372,12 @@ pub struct ServerStatus {
     /// Address for checks.
     pub check_address: SocketAddr,
     /// Weight, relative to the other servers.
-    #[serde(default = "default_weight")]
     pub weight: u32,
     /// True for a backup server, which is only used if no other server is available.
-    #[serde(default)]
     pub backup: bool,
     /// Current share of new connections in percent. Less than 100 during slow start.
-    #[serde(default = "default_warmth")]
     pub warmth: u32,
     /// Limit of open connections. `None`: no limit.
-    #[serde(default)]
     pub max_connections: Option<u32>,
     /// State according to its checks, its agent check and the operator.
     pub state: ServerState,
@@ -435,51 +391,37 @@ pub struct ServerStatus {
     /// shows the cause better. For example, a server process that hangs still accepts connections,
     /// but does not answer (`L7TOUT`). Later, its accept queue is full, and connections time out
     /// (`L4TOUT`).
-    #[serde(default)]
     pub first_failure: Option<CheckStatus>,
     /// Time since the last change of `state`.
     pub since_ms: u64,
     /// Number of changes of `state` since the agent knows the server.
-    #[serde(default)]
     pub changes: u64,
     /// Number of failed checks since the agent knows the server.
-    #[serde(default)]
     pub failed_checks: u64,
     /// Lag behind the leader that the server last reported, in its own unit.
-    #[serde(default)]
     pub lag: Option<u64>,
     /// True if this lag exceeds `max_lag`.
-    #[serde(default)]
     pub lagging: bool,
     /// Values from its agent check, or the last error: `up 50%`. `None`: it has no agent check.
-    #[serde(default)]
     pub agent: Option<String>,
     /// Explanation of its state and of the connections that it gets. One sentence each.
-    #[serde(default)]
     pub why: Vec<Explanation>,
     /// Why packets cannot reach the server, independent of its checks. `None`: they can.
-    #[serde(default)]
     pub unreachable: Option<String>,
     /// Why the server gets no clients although its checks may pass, and the way out.
-    #[serde(default)]
     pub refusal: Option<String>,
     /// True if it takes no new client now, although its open connections may work.
-    #[serde(default)]
     pub is_full: bool,
     /// True if it rejects the login of the checks.
-    #[serde(default)]
     pub rejects_login: bool,
     /// True if its cluster has removed it.
-    #[serde(default)]
     pub is_removed: bool,
     /// True for a replica that receives nothing from the working leader.
-    #[serde(default)]
     pub is_disconnected: bool,
     /// The source addresses from which the kernel path does not reach it, by the path check.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub broken_paths: Vec<IpAddr>,
     /// True if it is DOWN, and has passed its last check, but fewer than `rise` in a row.
-    #[serde(default)]
     pub is_rising: bool,
 }
 
@@ -535,6 +477,9 @@ pub struct CheckStatus {
     /// The status of the first HTTP response that has failed the check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_status: Option<u16>,
+    /// True if the check has passed at its own port, and the port for clients accepts no connection.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_service_port_fails: bool,
     /// Duration of the check.
     pub took_ms: u64,
     /// Time since the check ended.
@@ -553,13 +498,10 @@ pub struct Stats {
     /// Usage of the connection tables.
     pub table: TableStats,
     /// State of the connection log. `None`: it is not enabled.
-    #[serde(default)]
     pub connection_log: Option<ConnectionLogStats>,
     /// Events from the kernel that the agent did not get, because there were too many.
-    #[serde(default)]
     pub events_dropped: u64,
     /// Resets by `lb` that an end did not confirm, since the start of the agent.
-    #[serde(default)]
     pub unconfirmed_resets: UnconfirmedResets,
 }
 
@@ -597,14 +539,11 @@ pub struct ServiceStats {
     /// Rejected connections, for example without a target, a source port or space in a table.
     pub refused: u64,
     /// Rejected connections by verdict reason.
-    #[serde(default)]
     pub refusals: BTreeMap<String, u64>,
     /// Connections that were retried on another server, because a server refused them or did not
     /// answer.
-    #[serde(default)]
     pub redispatched: u64,
     /// Rate and maxima.
-    #[serde(default)]
     pub load: LoadStats,
 }
 
@@ -645,14 +584,11 @@ pub struct TargetStats {
     pub refused: u64,
     /// Packets that were answered with a RST, because the connections of the target were reset
     /// after a leader change or a failure.
-    #[serde(default)]
     pub cut_off: u64,
     /// RST packets of the server for connections that it had accepted. A connection can have
     /// several.
-    #[serde(default)]
     pub resets: u64,
     /// Rate and maxima.
-    #[serde(default)]
     pub load: LoadStats,
 }
 
@@ -664,19 +600,15 @@ pub struct TableStats {
     /// Maximum for `flows`.
     pub flows_max: u64,
     /// Entries of unfinished handshakes.
-    #[serde(default)]
     pub pending: u64,
     /// Maximum for `pending`.
     pub pending_max: u64,
     /// Used part of the connection table in percent: for IPv4 or IPv6, or for the limit on open
     /// connections, whichever is highest.
-    #[serde(default)]
     pub used_percent: u64,
     /// CPU time of the last scan of the tables.
-    #[serde(default)]
     pub sweep_us: u64,
     /// True if new connections are rejected because there is no space.
-    #[serde(default)]
     pub refuses: bool,
 }
 

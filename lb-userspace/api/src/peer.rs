@@ -13,6 +13,9 @@ use super::{Concern, DrainingStatus, Fitness, Grade, Status, Urgency};
 pub struct PeerStatus {
     /// Address of the other balancer.
     pub address: IpAddr,
+    /// Its version of `lb`, while it is connected and has another version than this balancer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_version: Option<String>,
     /// True if both balancers report their connections to each other.
     pub connected: bool,
     /// True if this balancer has received all connections of the other balancer. They must be
@@ -31,7 +34,7 @@ pub struct PeerStatus {
     pub replicated: u64,
     /// Connections that would not survive a failure of this host, by cause.
     pub missing: Vec<MissingConnections>,
-    /// What the other balancer reports. `None`: it is not connected, or its release reports nothing.
+    /// What the other balancer reports. `None`: it is not connected yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<PeerReport>,
 }
@@ -48,7 +51,6 @@ pub enum LinkFailure {
 
 /// What another balancer reports about itself, compared with this balancer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct PeerReport {
     /// How well it can serve clients.
     pub fitness: Fitness,
@@ -60,7 +62,7 @@ pub struct PeerReport {
     pub paused: BTreeSet<ServiceName>,
     /// Its targets with connections that are reset at a deadline, or whose reset is unfinished.
     pub draining: Vec<DrainingTarget>,
-    /// The parts of its configuration that differ: `pool.kv`, `snat`.
+    /// The parts of its configuration that differ: `pool.kv`, `snat`. Empty with `other_version`.
     pub different_settings: Vec<String>,
     /// The pools in which it sees another leader.
     pub different_leaders: Vec<Difference>,
@@ -91,7 +93,6 @@ pub struct DrainingTarget {
     /// Name of the server.
     pub server: ServerName,
     /// True if connections of local clients could not be reset, and still reach the server.
-    #[serde(default)]
     pub reset_failed: bool,
 }
 
@@ -111,6 +112,7 @@ impl DrainingTarget {
             mend: "Restart these clients, which are probably in containers. `lb check --host` shows what \
                    lb lacks."
                 .to_owned(),
+            manual: "reference/local-clients.md#containers".to_owned(),
         })
     }
 }
@@ -143,6 +145,7 @@ impl PeerStatus {
     pub const fn new(address: IpAddr) -> Self {
         Self {
             address,
+            other_version: None,
             connected: false,
             synced: false,
             updated_ms: None,
@@ -173,18 +176,10 @@ impl PeerStatus {
 }
 
 impl Status {
-    /// Returns the other balancers, also for an older agent, which only reports `peer`.
-    pub fn all_peers(&self) -> &[PeerStatus] {
-        match self.peers.is_empty() {
-            true => self.peer.as_slice(),
-            false => &self.peers,
-        }
-    }
-
     /// Returns the name of another balancer in a message, which ends with its address.
     #[must_use]
     pub fn name_peer(&self, address: IpAddr) -> String {
-        match self.all_peers() {
+        match self.peers[..] {
             [_] => format!("the other balancer, {address}"),
             _ => format!("another balancer, {address}"),
         }
@@ -192,7 +187,7 @@ impl Status {
 
     /// Returns one line with the state of all other balancers, or `None` without `[peers]`.
     pub fn describe_peers(&self) -> Option<String> {
-        let peers = self.all_peers().iter().map(|peer| {
+        let peers = self.peers.iter().map(|peer| {
             let fitness = peer.report.as_ref().map(|report| &report.fitness);
             let state = match fitness.map(|fitness| (fitness.grade, fitness.has_vip)) {
                 _ if !peer.connected => "not connected",

@@ -9,7 +9,6 @@ use super::{Status, Urgency};
 
 /// How well a balancer can serve clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Fitness {
     /// The worst condition that applies to the balancer, apart from `without_target`.
     pub grade: Grade,
@@ -43,7 +42,6 @@ pub enum Grade {
 
 /// What a balancer with `[peers]` knows about itself, for the comparison with the other balancers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Standing {
     /// How well it can serve clients.
     pub fitness: Fitness,
@@ -59,7 +57,6 @@ pub struct Standing {
     /// True if exactly one balancer should have the VIP.
     pub has_moving_vip: bool,
     /// True if one balancer is active at a time, and another one has the VIP.
-    #[serde(default)]
     pub is_standby: bool,
 }
 

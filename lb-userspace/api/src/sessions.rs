@@ -21,7 +21,6 @@ pub struct OpenWork {
     /// The clients whose connections a drain would not close now.
     pub clients: Vec<SocketAddr>,
     /// Those of them that have a subscription, which never ends by itself.
-    #[serde(default)]
     pub subscribers: Vec<SocketAddr>,
     /// What the connections of `clients` are doing.
     pub sessions: BusySessions,
@@ -31,13 +30,11 @@ pub struct OpenWork {
     pub paused: bool,
     /// The connections that the agent now watches for some seconds, so that a drain finds the gaps
     /// between their requests.
-    #[serde(default)]
     pub watched: u64,
 }
 
 /// Connections that their server reports as busy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct BusySessions {
     /// With a running statement.
     pub statement: u64,
@@ -59,7 +56,7 @@ impl BusySessions {
             SessionState::Transaction => self.transaction += 1,
             SessionState::Lock => self.lock += 1,
             SessionState::Subscription => self.subscription += 1,
-            SessionState::Idle | SessionState::Unknown => {}
+            SessionState::Idle | SessionState::Unknown | SessionState::Waiting => {}
         }
     }
 
@@ -112,7 +109,6 @@ pub struct MovingStatus {
     /// What they are doing.
     pub sessions: BusySessions,
     /// True if the server is fit for these connections, and the service only prefers another server.
-    #[serde(default)]
     pub is_harmless: bool,
 }
 

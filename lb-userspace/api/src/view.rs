@@ -17,22 +17,13 @@ impl Status {
             let index = *indices.entry(name).or_insert(merged.len());
             match merged.get_mut(index) {
                 Some(service) => {
-                    service.connections = Some(service.open() + listener.open());
+                    service.connections += listener.connections;
                     service.listen = wildcard_of(service.listen);
                 }
                 None => merged.push(listener.clone()),
             }
         }
         merged
-    }
-}
-
-impl ServiceStatus {
-    /// Returns the number of open connections.
-    pub fn open(&self) -> u64 {
-        // Agents of older versions only count the connections of each target.
-        let counts = self.targets.iter().map(|target| target.connections);
-        self.connections.unwrap_or_else(|| counts.sum())
     }
 }
 

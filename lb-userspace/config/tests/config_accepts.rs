@@ -207,14 +207,18 @@ fn missing_keys_get_the_documented_defaults() {
     let refusals = (service.on_no_target, service.on_full);
     assert_eq!(refusals, (RejectAction::Reset, RejectAction::Reset));
     assert_eq!(service.source, SourceLimits::default());
-    assert_eq!((service.rules.len(), service.default_access()), (0, None));
+    assert_eq!(
+        (service.rules.prefixes.len(), service.rules.default_access()),
+        (0, None)
+    );
     assert_eq!(
         (service.on_change, service.on_down),
         (ConnectionAction::Keep, None)
     );
     assert!(config.to_string().contains("on_down = \"auto\""));
     assert_eq!(service.drain_timeout, Duration::from_secs(30));
-    assert_eq!(service.idle_timeout, Duration::from_secs(350));
+    assert_eq!(service.idle_timeout, Duration::from_hours(24));
+    assert_eq!(service.min_idle_timeout, Duration::from_secs(350));
     assert_eq!(service.on_idle, OnIdle::Reset);
 }
 
@@ -544,9 +548,10 @@ fn the_default_burst_is_the_rate() {
 #[test]
 fn an_allow_list_denies_all_other_clients() {
     let allow = service("allow = [\"10.0.0.0/8\"]\ndeny = [\"10.1.0.0/16\"]");
-    assert_eq!(allow.default_access(), Some(Access::Deny));
+    assert_eq!(allow.rules.default_access(), Some(Access::Deny));
     let rules: Vec<(String, Access)> = allow
         .rules
+        .prefixes
         .iter()
         .map(|(prefix, &access)| (prefix.to_string(), access))
         .collect();
@@ -556,7 +561,7 @@ fn an_allow_list_denies_all_other_clients() {
         expected.map(|(prefix, access)| (prefix.to_owned(), access))
     );
     let deny = service("deny = \"203.0.113.0/24\"");
-    assert_eq!(deny.default_access(), Some(Access::Allow));
+    assert_eq!(deny.rules.default_access(), Some(Access::Allow));
 }
 
 #[test]
@@ -577,7 +582,7 @@ fn ipv6_services_have_ipv6_servers_and_rules() {
         config.pools["p"].servers[0].check_address,
         socket("[fd87::1]:80")
     );
-    assert_eq!(config.services["s"].rules.len(), 2);
+    assert_eq!(config.services["s"].rules.prefixes.len(), 2);
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 mod config_accepts;
 mod config_refusals;
-mod digests;
 mod pods;
 mod proxy_paths;
 mod systems;

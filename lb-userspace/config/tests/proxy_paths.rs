@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use lb_config::{Config, Host, Member, ResolvedAddresses, ResolvedHosts};
+use lb_config::{Config, Host, LocalPath, Member, ResolvedAddresses, ResolvedHosts};
 
 const PROXY: &str = "mode = \"proxy\"";
 
@@ -41,7 +41,7 @@ fn each_path_is_valid_with_the_proxy_and_its_error_names_the_mode() {
         ("[fd00::9]:81", "10.0.0.1:80"),
     ] {
         parse(server, &[(listen, PROXY)]).unwrap();
-        let error = parse(server, &[(listen, "")]).unwrap_err();
+        let error = parse(server, &[(listen, "proxy_fallback = false")]).unwrap_err();
         assert!(error.contains(PROXY), "{error}");
     }
 }
@@ -112,4 +112,42 @@ fn the_proxy_uses_loopback_addresses_of_host_names_except_the_hosts_own() {
     assert_eq!(resolve(&[proxy, in_kernel], &alias).unwrap(), ["10.0.0.1"]);
     let error = resolve(&[in_kernel], &["127.0.0.2"]).unwrap_err();
     assert!(error.contains(PROXY), "{error}");
+}
+
+#[test]
+fn local_clients_use_the_proxy_and_the_firewall_is_obeyed_unless_there_is_no_interface() {
+    let cgroup = "cgroup = '/'";
+    for (top, listen, key, local_clients, obeys_firewall) in [
+        ("", "10.0.0.9:81", "", LocalPath::Proxy, true),
+        (
+            "firewall = 'bypass'",
+            "*:81",
+            "local_clients = 'connect'",
+            LocalPath::Connect,
+            false,
+        ),
+        (
+            "cgroup = '/'\ninterface = 'eth0'",
+            "10.0.0.9:81",
+            "",
+            LocalPath::Proxy,
+            true,
+        ),
+        (cgroup, "*:81", "", LocalPath::Proxy, true),
+        (cgroup, "10.0.0.9:81", "", LocalPath::Connect, false),
+        (
+            cgroup,
+            "10.0.0.9:81",
+            "local_clients = 'proxy'",
+            LocalPath::Proxy,
+            false,
+        ),
+    ] {
+        let text = format!(
+            "{top}\n[pool.p]\nserver = '10.0.0.1:80'\n[service.s]\nlisten = '{listen}'\npool = 'p'\n{key}"
+        );
+        let config = Config::parse(&text).unwrap();
+        let found = (config.services["s"].local_clients, config.obeys_firewall());
+        assert_eq!(found, (local_clients, obeys_firewall), "{text}");
+    }
 }

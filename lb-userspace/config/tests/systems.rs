@@ -116,12 +116,54 @@ fn only_a_pool_with_a_system_or_sessions_closes_connections_by_default() {
 }
 
 #[test]
+fn only_redis_loses_writes_in_a_switchover() {
+    let loses = |config: Config| {
+        config
+            .pools
+            .values()
+            .all(|it| it.loses_writes_in_switchover())
+    };
+    assert!(loses(parse("redis", "", "")) && loses(parse("valkey", "", "")));
+    assert!(!loses(parse("patroni", "", "")) && !loses(parse("raft", "", "")));
+    let imported = r#"server = "10.0.0.1:6379"
+        check = { type = "tcp", send = "PING\r\ninfo replication\r\n", expect = "role:" }
+        role.leader.body = "role:master""#;
+    assert!(loses(Config::parse(&text(imported, "")).unwrap()));
+}
+
+#[test]
 fn readers_are_only_reset_for_a_limit_in_the_file() {
     use lb_config::ConnectionAction::{Move, MoveIdle};
     for (keys, expected) in [("", MoveIdle), ("role.max_lag = 16777216", Move)] {
         let pool = format!("system = \"postgresql\"\nserver = [\"10.0.0.1\"]\n{keys}");
         let config = Config::parse(&text(&pool, "").replace("leader", "replicas")).unwrap();
         assert_eq!(config.services["write"].on_change, expected);
+    }
+}
+
+#[test]
+fn a_higher_max_lag_replaces_the_limit_of_the_system_and_resets_no_reader() {
+    use lb_config::ConnectionAction::{Move, MoveIdle};
+    let own_path = "role.max_lag = 104857600\nrole.replica = '/replica?lag=1GB'";
+    for (system, keys, path, on_change) in [
+        (
+            "patroni",
+            "role.max_lag = 104857600",
+            "?lag=104857600",
+            MoveIdle,
+        ),
+        ("patroni", "role.max_lag = 1000", "?lag=16MB", Move),
+        ("patroni", own_path, "?lag=1GB", Move),
+        ("postgresql", "role.max_lag = 104857600", "", MoveIdle),
+    ] {
+        let pool = format!("system = '{system}'\nserver = ['10.0.0.1']\n{keys}");
+        let config = Config::parse(&text(&pool, "").replace("leader", "replicas")).unwrap();
+        assert_eq!(config.services["write"].on_change, on_change, "{pool}");
+        let role = config.pools.values().next().unwrap().role.as_ref().unwrap();
+        assert!(role.max_lag.is_some());
+        if let lb_config::RoleSource::Paths { replica, .. } = &role.source {
+            assert_eq!(replica.as_ref().unwrap().path, format!("/replica{path}"));
+        }
     }
 }
 
@@ -449,4 +491,30 @@ fn shorter_intervals_in_the_file_replace_those_of_the_system() {
     let pool = "system = 'patroni'\nserver = 'db1'\ncheck.fast_interval = '2s'";
     let problems = Config::parse(&text(pool, "")).unwrap_err();
     assert!(problems[0].message.contains("longer than the interval"));
+}
+
+#[test]
+fn an_idle_connection_lasts_a_day_unless_the_file_or_the_mode_says_otherwise() {
+    const DAY: u64 = 86_400;
+    for (system, keys, expected) in [
+        ("raft", "", (DAY, 350)),
+        ("consul", "", (DAY, 900)),
+        ("patroni", "", (DAY, DAY)),
+        ("consul", "mode = 'dsr'", (900, 900)),
+        ("raft", "mode = 'ipip'", (350, 350)),
+        ("consul", "idle_timeout = '1h'", (3600, 3600)),
+        ("consul", "idle_timeout = '1m'", (60, 60)),
+        ("consul", "idle_timeout = false", (DAY, 350)),
+        ("consul", "min_idle_timeout = '1m'", (DAY, 60)),
+        ("consul", "min_idle_timeout = '2days'", (2 * DAY, 2 * DAY)),
+    ] {
+        let text = format!(
+            "interface = 'eth0'\n[pool.p]\nsystem = '{system}'\nserver = '10.0.0.1:80'\n\
+             [service.s]\nlisten = '10.0.0.9:80'\npool = 'p'\nroute = 'any'\n{keys}"
+        );
+        let config = Config::parse(&text).unwrap();
+        let service = &config.services["s"];
+        let found = (service.idle_timeout, service.min_idle_timeout);
+        assert_eq!((found.0.as_secs(), found.1.as_secs()), expected, "{text}");
+    }
 }

@@ -14,6 +14,7 @@ mod explain;
 pub mod first_server;
 pub(crate) mod invariants;
 mod knowledge;
+mod lease;
 mod limit_hint;
 mod links;
 pub(crate) mod local_clients;
@@ -216,6 +217,11 @@ impl Agent {
             Event::HostRules { rules } => {
                 self.paths.set_rules(rules);
                 self.planner.review(self.pools.keys());
+                Vec::new()
+            }
+            Event::MarksRouted { server, marks } => {
+                self.paths
+                    .set_routed_marks(server, marks, &mut self.planner);
                 Vec::new()
             }
             Event::LroChanged { nics } => {
@@ -586,9 +592,16 @@ impl Agent {
                 .iter()
                 .any(|it| it.listen == self.installed.targets[&id].listen)
         };
+        let is_in_spec = |id| {
+            let target = &self.installed.targets[&id];
+            let spec = self.planner.spec(&target.listen);
+            let mut servers = spec.into_iter().flat_map(|spec| &spec.servers);
+            servers.any(|it| (it.server, it.mode) == (target.server, target.mode))
+        };
         let mut unused: BTreeSet<TargetId> = free
             .filter(|&id| {
-                self.target_names(id).is_none() || self.has_former_mode(id) && !changes(id)
+                self.target_names(id).is_none()
+                    || self.has_former_mode(id) && !changes(id) && !is_in_spec(id)
             })
             .collect();
         if !unused.is_empty() {
@@ -611,8 +624,8 @@ impl Agent {
         Some((service, self.pools.get(&service.pool)?))
     }
 
-    /// Returns true for a target that only has open connections, because new ones reach its server in
-    /// another mode.
+    /// Returns true for a target that only has open or replicated connections, because new ones reach
+    /// its server in another mode.
     pub fn has_former_mode(&self, id: TargetId) -> bool {
         let is_former = || {
             let target = self.installed.targets.get(&id)?;

@@ -24,6 +24,9 @@ pub const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long a replica may be over its limit of lag until its idle sessions move to another replica.
 pub const LAG_TIME: Duration = Duration::from_secs(5);
 
+/// How long a replica must stay current until its earlier lag no longer counts towards [`GRACE_TIME`].
+pub const CATCH_UP_TIME: Duration = Duration::from_secs(10);
+
 /// The longest time that a lagging server's client gets to read an answer from its receive buffer. The
 /// buffer grows with the reader's speed, and holds the bytes of a few seconds.
 pub const READ_TIME: Duration = Duration::from_secs(10);
@@ -51,3 +54,7 @@ pub const HOLD_TIME: Duration = Duration::from_millis(3500);
 /// Within this time, a server with bytes for a full window sends a window probe. The client's answer
 /// to the probe shows the zero window.
 pub const WINDOW_PROBE_TIME: Duration = Duration::from_secs(1);
+
+/// After a start or a stall of this length, the lease waits for a check of each server, but at most for
+/// this time. A server whose checks have a long timeout must not stop the writes of all pools.
+pub const LEASE_WAIT: Duration = Duration::from_secs(10);

@@ -47,6 +47,14 @@ pub enum Event {
         /// The explanation for the operator.
         why: String,
     },
+    /// The marks have changed for which routing rules select another route to a server. This comes before
+    /// the first route to a server that has such marks.
+    MarksRouted {
+        /// The server's address.
+        server: IpAddr,
+        /// All such marks.
+        marks: BTreeSet<u32>,
+    },
     /// The host's rules that the kernel path would bypass have changed.
     HostRules {
         /// All of them.
@@ -308,6 +316,8 @@ pub struct CheckReport {
     /// such connection was attempted. If the check has passed in an open session of a database, it
     /// is the failure of a new login.
     pub service: Option<Outcome>,
+    /// True if the check has passed at its own port, so `outcome` is that of the service port.
+    pub only_service_port_fails: bool,
 }
 
 impl CheckReport {
@@ -545,6 +555,8 @@ pub struct RoleReport {
     pub is_disconnected: bool,
     /// True if its cluster is in maintenance mode, in which no replica takes a free lock.
     pub is_in_maintenance: bool,
+    /// True if it says that it runs as a replica, even if it refuses reads because of its lag.
+    pub runs_as_replica: bool,
     /// If the reported term is not a number, the beginning of the reported text.
     pub unreadable_term: Option<String>,
     /// The leader that it follows, usually a node ID.

@@ -32,6 +32,7 @@ use lb_config::{
 
 use crate::action::{Action, Notice, ProblemSource};
 use crate::event::{CheckReport, Identity, Outcome, Role};
+use crate::fate::Row;
 use crate::pool::discovery::Discovery;
 use crate::pool::leadership::Leadership;
 use crate::pool::member::{Member, Proof};
@@ -292,12 +293,36 @@ impl Pool {
             && list.is_some_and(|it| it.members == lb_config::ListedMembers::All)
     }
 
+    /// Returns true for an address that only the Sentinels have named, and that has never answered. It
+    /// is usually the private address of another member, so it is not shown as a server.
+    pub(crate) fn is_only_address(&self, member: &Member) -> bool {
+        member.server.origin == lb_config::Origin::Discovered
+            && self.sentinel().is_some()
+            && self.settings.discover.is_none()
+            && matches!(member.failure, Row::Refuses | Row::Silent)
+            && !self.record.servers.contains_key(&member.server.name)
+    }
+
     /// Returns true for a former leader that has been replaced, and has not followed its successor yet.
     pub(crate) fn is_deposed(&self, member: &Member) -> bool {
         let word = self.record.servers.get(&member.server.name);
         let word = word.filter(|word| word.claim.role != Role::Replica);
         let defeat = word.and_then(|word| word.defeat());
         defeat.is_some_and(|defeat| defeat.is_replaced) && member.verdict.role() == Role::Unknown
+    }
+
+    /// Returns when each leader became DOWN that has not stepped down: its process has ended, or it was
+    /// replaced. A leader that is only silent may still work for its followers.
+    pub(crate) fn failures_of_leaders(&self) -> impl Iterator<Item = Instant> {
+        let failed = self.members.iter().filter(|member| {
+            let has_ended = self.record.leader.as_ref() == Some(&member.server.name)
+                && member.sole_failure() == Some(Row::Refuses);
+            // If DOWN is its first state, the time of the failure is unknown.
+            member.state_changes > 0
+                && !member.phase.is_up()
+                && (has_ended || self.is_deposed(member))
+        });
+        failed.map(|member| member.state_since)
     }
 
     /// Returns three values for each server: the share that its agent check reports, its slow start
@@ -365,6 +390,7 @@ impl Pool {
                     began: member.last_checked,
                     took: elapsed,
                     service: None,
+                    only_service_port_fails: false,
                 };
                 let reason = report.detail.clone();
                 member.last_check = Some((report, now));
@@ -483,6 +509,9 @@ impl Pool {
 
     /// Reports a server's state if it has changed.
     fn report_state_change(&mut self, now: Instant, index: usize, actions: &mut Vec<Action>) {
+        if self.is_only_address(&self.members[index]) {
+            return;
+        }
         let member = &mut self.members[index];
         let state = member.state();
         if member.reported_state == Some(state) || member.verdict.usability == Usability::Unchecked

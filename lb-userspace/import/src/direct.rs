@@ -60,7 +60,7 @@ pub fn import_directly(
     // In a container, the kernel program does not see the clients on loopback.
     let services = source.services.iter_mut();
     for service in services.filter(|service| service.listen.ip().is_loopback()) {
-        service.mode = Some(Mode::Proxy);
+        service.keys.mode = Some(Mode::Proxy);
     }
     let statistics = std::mem::take(&mut source.statistics);
     source.notes.replace_lines(statistics.notes);

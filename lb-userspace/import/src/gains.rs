@@ -2,7 +2,7 @@
 
 use lb_config::{ConnectionAction, QueueWhen, Route};
 
-use super::model::{Check, CheckRequest, KnownServer, Pool, RoleQuery, Service, SourceConfig};
+use super::model::{CheckRequest, KnownServer, Pool, RoleQuery, Service, SourceConfig};
 use super::systems;
 
 /// Returns a sentence about what the pool with these services gives up, if its system is known.
@@ -16,14 +16,20 @@ pub(super) fn describe(
     let interval = system
         .pool_default(&["check", "interval"])
         .and_then(|it| humantime::parse_duration(it.as_str()?).ok());
-    let own_interval = pool.check.interval.unwrap_or(lb_config::Check::INTERVAL);
+    let own_interval = pool
+        .check
+        .keys
+        .interval
+        .unwrap_or(lb_config::Check::INTERVAL);
     let losses = [
         (
-            any(|it| it.queue_timeout.is_none() || it.queue_when == Some(QueueWhen::Full)),
+            any(|it| {
+                it.keys.queue_timeout.is_none() || it.keys.queue_when == Some(QueueWhen::Full)
+            }),
             "during a failover, new connections are refused instead of waiting".to_owned(),
         ),
         (
-            any(|it| it.queue_timeout.is_some() && it.queue_when.is_none()),
+            any(|it| it.keys.queue_timeout.is_some() && it.keys.queue_when.is_none()),
             "new connections only wait for as long as in HAProxy, which may not outlast a failover"
                 .to_owned(),
         ),
@@ -33,10 +39,6 @@ pub(super) fn describe(
                 "a new leader is found later, with a check every {}",
                 humantime::format_duration(own_interval)
             ),
-        ),
-        (
-            any(|it| it.route == Route::Leader && it.on_change == Some(ConnectionAction::Keep)),
-            "clients stay connected to a former leader".to_owned(),
         ),
         (
             system.pool.contains_key("discover") && can_discover(pool, source),
@@ -104,14 +106,10 @@ pub(super) fn describe_missing_protection(
 
 /// Returns a sentence about the limits of `--improve`, if the pool's system is unknown.
 pub(super) fn describe_unknown_system(pool: &Pool) -> Option<String> {
-    let effect = match pool.route() {
-        Route::Leader => "only resets the connections to a former leader",
-        _ => "changes nothing",
-    };
     pool.check
         .system()
         .is_none()
-        .then(|| format!("Its system is unknown, so `--improve` {effect}."))
+        .then(|| "Its system is unknown, so `--improve` changes nothing.".to_owned())
 }
 
 /// Returns true if the cluster's member list may add servers. It has the database's own ports, not
@@ -129,24 +127,14 @@ pub(super) fn can_discover(pool: &Pool, source: &SourceConfig) -> bool {
 }
 
 /// Removes the settings that would override the timing, the queue and the resets of a known system.
-/// With any system, clients leave a former leader.
 pub(super) fn improve(source: &mut SourceConfig) {
-    for service in source
-        .services
-        .iter_mut()
-        .filter(|it| it.route == Route::Leader)
-    {
-        service.on_change = None;
-    }
     for pool in source
         .pools
         .iter_mut()
         .filter(|pool| pool.check.system().is_some())
     {
-        pool.check = Check {
-            service_port: None,
-            ..pool.check.without_timing()
-        };
+        pool.check = pool.check.without_timing();
+        pool.check.keys.service_port = None;
         for server in &mut pool.servers {
             server.check = Default::default();
         }
@@ -161,14 +149,15 @@ pub(super) fn improve(source: &mut SourceConfig) {
         .iter_mut()
         .filter(|it| pools.contains(&it.pool))
     {
-        (service.queue_timeout, service.queue_when) = (None, None);
-        service.full_queue_timeout = None;
-        service.on_change = None;
+        (service.keys.queue_timeout, service.keys.queue_when) = (None, None);
+        service.keys.full_queue_timeout = None;
+        service.keys.on_change = None;
         // `on_down` also applies to maintenance, and scripts rely on `disable server` keeping sessions.
         service
+            .keys
             .on_down
             .take_if(|action| !source.socket.admin || *action != ConnectionAction::Keep);
-        if service.on_down.is_some() {
+        if service.keys.on_down.is_some() {
             let reason = "as in HAProxy, sessions stay open after `disable server`, and on a server \
                           that is DOWN. Remove this key if no script needs that";
             source.notes.info(service.line, "on_down", reason);

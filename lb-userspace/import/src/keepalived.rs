@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use lb_config::{Algorithm, CheckKind, ConnectionAction, Mode, OnIdle, Tls};
+use lb_config::{Algorithm, CheckKeys, CheckKind, ConnectionAction, Mode, OnIdle, Tls};
 
 use super::address::{LOOPBACK_SERVER, ServerAddresses, other_family};
 use super::blocks::{self, Directive, Syntax};
@@ -143,20 +143,23 @@ impl CheckSettings {
         let virtual_host = self.virtual_host.clone().filter(|_| is_http);
         Check {
             request,
-            tls,
             headers: virtual_host
                 .map(|name| ("Host".to_owned(), name))
                 .into_iter()
                 .collect(),
-            interval: Some(interval),
-            // The fast interval cannot be longer than the interval.
-            fast_interval: Some(retry_interval.min(interval)),
-            timeout: Some(
-                self.timeout
-                    .unwrap_or_else(|| default_duration("connect_timeout")),
-            ),
-            rise: Some(1),
-            fall: Some(retries.saturating_add(1)),
+            keys: CheckKeys {
+                tls,
+                interval: Some(interval),
+                // The fast interval cannot be longer than the interval.
+                fast_interval: Some(retry_interval.min(interval)),
+                timeout: Some(
+                    self.timeout
+                        .unwrap_or_else(|| default_duration("connect_timeout")),
+                ),
+                rise: Some(1),
+                fall: Some(retries.saturating_add(1)),
+                ..CheckKeys::default()
+            },
             ..Check::default()
         }
     }
@@ -311,12 +314,12 @@ impl VirtualServer {
             .or(self.default_weight)
             .filter(|_| self.uses_weights);
         let own_port = self.server_port(&block.line);
-        let check = read_checks(&checks, &settings, &block.line, own_port, notes);
-        server.check_port = check.port.filter(|port| Some(*port) != own_port);
-        let check = Check {
-            port: None,
-            ..check
-        };
+        let mut check = read_checks(&checks, &settings, &block.line, own_port, notes);
+        server.check_port = check
+            .keys
+            .port
+            .take()
+            .filter(|port| Some(*port) != own_port);
         if self.pool.servers.is_empty() {
             self.pool.check = check;
         } else if self.pool.check != check {
@@ -397,20 +400,20 @@ impl VirtualServer {
                     let listen = SocketAddr::new(address, port);
                     let name = names.reserve(&self.pool.name);
                     let mut service = Service::new(&name, self.line.number, listen, &self.pool);
-                    service.algorithm = Some(match self.algorithm {
+                    service.keys.algorithm = Some(match self.algorithm {
                         _ if self.affinity.is_some() => Algorithm::SourceHash,
                         Algorithm::SourceHash if self.hashes_port => Algorithm::Maglev,
                         algorithm => algorithm,
                     });
-                    service.affinity = self.affinity;
-                    service.mode = Some(self.mode).filter(|mode| *mode != Mode::Nat);
+                    service.keys.affinity = self.affinity;
+                    service.keys.mode = Some(self.mode).filter(|mode| *mode != Mode::Nat);
                     if !self.mode.translates_ports() && self.port != line.word(at + 1) {
                         service.server_port = Some("same");
                     }
                     // IPVS never resets connections.
-                    service.on_down = Some(ConnectionAction::Keep);
-                    service.idle_timeout = Some(idle);
-                    service.on_idle = Some(OnIdle::Remove);
+                    service.keys.on_down = Some(ConnectionAction::Keep);
+                    service.keys.idle_timeout = Some(idle);
+                    service.keys.on_idle = Some(OnIdle::Remove);
                     source.services.push(service);
                     continue;
                 }
@@ -450,13 +453,13 @@ fn read_checks(
         let Some(check) = read_check(block, settings, server, notes) else {
             continue;
         };
-        let port = check.port.or(own_port);
+        let port = check.keys.port.or(own_port);
         if check.request == CheckRequest::CONNECT && port == own_port {
             checks_service_port = true;
             selected_check.get_or_insert(check);
         } else if let Some(other) = selected_check.replace(check)
             && (other.request != CheckRequest::CONNECT
-                || ![own_port, port].contains(&other.port.or(own_port)))
+                || ![own_port, port].contains(&other.keys.port.or(own_port)))
         {
             block
                 .line
@@ -465,9 +468,9 @@ fn read_checks(
     }
     let mut check =
         selected_check.unwrap_or_else(|| settings.to_check(CheckRequest::CONNECT, None));
-    let uses_other_port = check.port.is_some_and(|port| Some(port) != own_port);
+    let uses_other_port = check.keys.port.is_some_and(|port| Some(port) != own_port);
     if uses_other_port && !checks_service_port {
-        check.service_port = Some(false);
+        check.keys.service_port = Some(false);
     }
     check
 }
@@ -522,10 +525,9 @@ fn read_check(
     if let Some(tls) = tls.as_mut().filter(|_| sends_sni) {
         tls.server_name.clone_from(&settings.virtual_host);
     }
-    Some(Check {
-        port,
-        ..settings.to_check(request, tls)
-    })
+    let mut check = settings.to_check(request, tls);
+    check.keys.port = port;
+    Some(check)
 }
 
 fn read_url(

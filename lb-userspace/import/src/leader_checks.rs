@@ -1,7 +1,7 @@
 //! Turns a health check that only the leader passes into a role check: if it is the check of a
 //! known program, or if the operator names its pool.
 
-use lb_config::{CheckKind, ConnectionAction, Pattern, Route};
+use lb_config::{CheckKind, Pattern, Route};
 
 use super::model::{CheckRequest, Pool, Role, RoleQuery, SourceConfig};
 
@@ -111,8 +111,12 @@ pub(super) fn declare(names: &[String], source: &mut SourceConfig) {
         let services = source.services.iter_mut();
         for service in services.filter(|it| it.pool == *name && it.route != Route::Leader) {
             service.route = Route::Leader;
-            service.on_change = service.on_down.filter(|it| *it == ConnectionAction::Keep);
-            (service.algorithm, service.affinity, service.failback) = (None, None, None);
+            service.keys.on_change = None;
+            (
+                service.keys.algorithm,
+                service.keys.affinity,
+                service.keys.failback,
+            ) = (None, None, None);
         }
     }
 }
@@ -122,13 +126,12 @@ pub(super) fn describe_missing_roles(pool: &Pool) -> Option<String> {
     let CheckRequest::Health(check) = &pool.check.request else {
         return None;
     };
-    (pool.servers.len() > 1 && pool.check.last_resort_path.is_none() && can_show_role(check)).then(
-        || {
+    (pool.servers.len() > 1 && pool.check.keys.last_resort_path.is_none() && can_show_role(check))
+        .then(|| {
             format!(
                 "No leader check was recognized, so each server that passes the check can get \
              clients. If only the leader passes it, add `--leader-check {}`.",
                 pool.name
             )
-        },
-    )
+        })
 }

@@ -40,6 +40,7 @@ pub use direct::{DirectImport, import_directly};
 use files::Files;
 pub use files::{InputFile, Location};
 pub use haproxy::StatisticsSource;
+use lb_config::toml_text::format_value;
 use lb_config::{Config, Program};
 pub use limits::Limit;
 use model::{Host, Server, Severity, SourceConfig};
@@ -65,8 +66,11 @@ pub struct ImportOptions {
 /// The result of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportResult {
-    /// The text of an `lb.toml`.
+    /// The converted settings, as the text of an `lb.toml`.
     pub text: String,
+    /// The lines that must come before `text` in a file. If an access rule was dropped, they make the
+    /// file invalid; otherwise, there are none.
+    pub guard: String,
     /// The differences that clients or servers can notice, in the order of the file.
     pub warnings: Vec<Warning>,
     /// What is guessed about the pools, and what they give up against `lb init`.
@@ -316,7 +320,7 @@ fn extend_drain_timeouts(source: &mut SourceConfig) {
     let pools: BTreeSet<&String> = pools.map(|pool| &pool.name).collect();
     for service in &mut source.services {
         if pools.contains(&service.pool) {
-            service.drain_timeout = Some(ranges::DRAIN_TIMEOUT_MAX);
+            service.keys.drain_timeout = Some(ranges::DRAIN_TIMEOUT_MAX);
             let reason = "if an agent check drains a server, or its address is removed from DNS, \
                           its connections are reset after this time";
             source.notes.info(service.line, "drain_timeout", reason);
@@ -348,6 +352,25 @@ fn detect_program(files: &Files) -> Result<Program, ImportError> {
     })
 }
 
+/// Returns [`ImportResult::guard`]. An exit code is not enough, because a script may ignore it.
+fn write_guard(files: &Files, source: &SourceConfig) -> String {
+    let dropped = source
+        .notes
+        .all()
+        .filter(|it| it.severity == Severity::Access);
+    let mut places = Vec::from_iter(dropped.map(|note| files.describe_line(note.line)));
+    places.dedup();
+    if places.is_empty() {
+        return String::new();
+    }
+    format!(
+        "# Without these rules, other clients can connect. Replace the rules, and remove the next line.\n\
+         {} = {}\n\n",
+        Config::DROPPED_RULES_KEY,
+        format_value(&places.join(", ").into())
+    )
+}
+
 fn write_result(files: &Files, source: &SourceConfig, options: &ImportOptions) -> ImportResult {
     let (text, remarks) = output::write(files, source, options);
     let warnings = source.notes.warnings().map(|note| Warning {
@@ -356,13 +379,15 @@ fn write_result(files: &Files, source: &SourceConfig, options: &ImportOptions) -
         is_minor: note.severity == Severity::Minor,
     });
     let mut warnings: Vec<Warning> = warnings.collect();
+    let guard = write_guard(files, source);
     // Validate the result as `lb check` does, to report problems that the readers did not find.
     if let (false, Err(problems)) = (source.services.is_empty(), Config::parse(&text)) {
         warnings.extend(problems.into_iter().map(|problem| Warning {
             location: files.locate(None),
             message: format!(
                 "the result has an error in line {}: {}",
-                problem.line, problem.message
+                problem.line + guard.lines().count(),
+                problem.message
             ),
             is_minor: false,
         }));
@@ -370,6 +395,7 @@ fn write_result(files: &Files, source: &SourceConfig, options: &ImportOptions) -
     let running = source.running.clone();
     ImportResult {
         text,
+        guard,
         warnings,
         remarks,
         running,

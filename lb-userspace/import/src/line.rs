@@ -115,6 +115,11 @@ impl Line {
         notes.warn_minor(self.number, self.summary(), reason);
     }
 
+    /// Like [`Self::warn`], for a line that decides which clients may connect.
+    pub(super) fn warn_about_access(&self, reason: impl Into<String>, notes: &mut Notes) {
+        notes.add(self.number, self.summary(), reason.into(), Severity::Access);
+    }
+
     /// Adds a note for a line that `lb` does not need or support, with the remark from `table`.
     pub(super) fn report_omitted(&self, table: &Table, notes: &mut Notes) {
         let (reason, severity) = match table.find(&self.words) {

@@ -108,14 +108,18 @@ pub(super) struct Row {
     /// The first words of the lines that the agent can run without.
     #[serde(default)]
     minor: Vec<String>,
+    /// The first words of the lines that keep clients out.
+    #[serde(default)]
+    access: Vec<String>,
 }
 
 impl Row {
     /// Returns how much it matters that a line with these words is dropped.
     pub(super) fn severity(&self, words: &[String]) -> Severity {
-        let is_minor = |directive: &String| match_length(directive, words).is_some();
+        let matches = |directive: &String| match_length(directive, words).is_some();
         match self.effect {
-            Effect::ChangesBehavior if self.minor.iter().any(is_minor) => Severity::Minor,
+            Effect::ChangesBehavior if self.access.iter().any(matches) => Severity::Access,
+            Effect::ChangesBehavior if self.minor.iter().any(matches) => Severity::Minor,
             Effect::ChangesBehavior => Severity::Major,
             Effect::Converted | Effect::Ignored => Severity::Info,
         }

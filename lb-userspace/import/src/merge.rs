@@ -60,7 +60,7 @@ fn share_leader_checks(pools: &mut [Pool]) -> BTreeSet<String> {
             let mut address = server.address.clone();
             address.port = server
                 .check_port
-                .or(pool.check.port)
+                .or(pool.check.keys.port)
                 .unwrap_or(address.port);
             address.to_string()
         }))
@@ -89,6 +89,9 @@ fn describe_settings(pool: &Pool, is_ipv6: bool) -> String {
     if matches!(check.request, CheckRequest::Role { .. }) {
         check.request = CheckRequest::CONNECT;
     }
+    // `Debug` hides it in the check.
+    let login = pool.check.keys.login.as_ref();
+    let password = login.and_then(|login| Some(&login.password.as_ref()?.0));
     format!(
         "{:?}",
         (
@@ -96,6 +99,7 @@ fn describe_settings(pool: &Pool, is_ipv6: bool) -> String {
             pool.slow_start,
             pool.send_proxy,
             check,
+            password,
             is_ipv6
         )
     )
@@ -144,7 +148,7 @@ fn remove_unused_roles(source: &mut SourceConfig, with_leader: &BTreeSet<String>
         pool.check.request = CheckRequest::Health(health.clone());
         for service in services {
             // A server that is no longer a replica fails this check, so `on_down` applies.
-            (service.route, service.on_change) = (Route::Any, None);
+            (service.route, service.keys.on_change) = (Route::Any, None);
         }
     }
 }

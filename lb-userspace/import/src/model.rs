@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use lb_common::tables::service::ServiceId;
-use lb_config::print::{bytes, duration, tls};
 use lb_config::{
-    Algorithm, CheckKind, Condition, ConnectionAction, Log, Mode, Observe, OnIdle, Pattern,
-    ProxyVersion, QueueWhen, RejectAction, Route, ServerCheck, SourceLimits, StatisticsPage, Tls,
+    BreakerKeys, CheckKeys, CheckKind, Condition, Log, Mode, Pattern, ProxyVersion, Route,
+    ServerCheck, ServiceKeys, StatisticsPage,
 };
 use serde::{Serialize, Serializer};
 
@@ -165,59 +164,20 @@ impl Serialize for ServerAddress {
     }
 }
 
-/// The health check of a pool. If a field is `None`, the default of `lb` applies.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+/// The health check of a pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Check {
-    #[serde(skip)]
     pub(super) request: CheckRequest,
-    pub(super) last_resort_path: Option<String>,
-    #[serde(skip)]
-    pub(super) login: Option<Login>,
-    /// `None`: no TLS.
-    #[serde(serialize_with = "tls")]
-    pub(super) tls: Option<Tls>,
-    /// Headers of each HTTP request.
+    /// Headers of each HTTP request, as the file spells them.
     pub(super) headers: BTreeMap<String, String>,
-    pub(super) port: Option<u16>,
-    /// Whether the port for clients is checked, too.
-    pub(super) service_port: Option<bool>,
-    /// Whether checks begin with a header of the PROXY protocol.
-    pub(super) send_proxy: Option<bool>,
-    #[serde(serialize_with = "duration")]
-    pub(super) interval: Option<Duration>,
-    #[serde(serialize_with = "duration")]
-    pub(super) fast_interval: Option<Duration>,
-    #[serde(serialize_with = "duration")]
-    pub(super) queue_interval: Option<Duration>,
-    #[serde(serialize_with = "duration")]
-    pub(super) down_interval: Option<Duration>,
-    #[serde(serialize_with = "duration")]
-    pub(super) timeout: Option<Duration>,
-    #[serde(serialize_with = "duration")]
-    pub(super) connect_timeout: Option<Duration>,
-    pub(super) rise: Option<u32>,
-    pub(super) fall: Option<u32>,
-    /// Whether `fast_interval` must pass between the failed checks that count towards `fall`.
-    pub(super) space_failures: Option<bool>,
-    #[serde(serialize_with = "bytes")]
-    pub(super) agent_send: Vec<u8>,
-    #[serde(serialize_with = "duration")]
-    pub(super) agent_interval: Option<Duration>,
-    /// Which failed client connections count as errors.
-    pub(super) observe: Option<Observe>,
-    /// The number of errors that open the circuit breaker.
-    pub(super) error_limit: Option<u32>,
-    #[serde(serialize_with = "duration")]
-    pub(super) error_window: Option<Duration>,
-    /// The minimum time that a server gets no new connections after its circuit breaker has opened.
-    #[serde(serialize_with = "duration")]
-    pub(super) open_time: Option<Duration>,
+    pub(super) keys: CheckKeys,
+    pub(super) breaker: BreakerKeys,
 }
 
 impl Check {
     /// Returns the same check with the default times and thresholds.
     pub(super) fn without_timing(&self) -> Self {
-        Self {
+        let keys = CheckKeys {
             interval: None,
             fast_interval: None,
             down_interval: None,
@@ -226,6 +186,10 @@ impl Check {
             rise: None,
             fall: None,
             space_failures: None,
+            ..self.keys.clone()
+        };
+        Self {
+            keys,
             ..self.clone()
         }
     }
@@ -235,7 +199,7 @@ impl Check {
         let CheckRequest::Role { kind, .. } = &self.request else {
             return false;
         };
-        matches!(kind, RoleQuery::Pages { .. }) && systems::is_patroni_port(self.port)
+        matches!(kind, RoleQuery::Pages { .. }) && systems::is_patroni_port(self.keys.port)
     }
 
     /// Returns the name of the system that has this kind of check.
@@ -249,14 +213,6 @@ impl Check {
             CheckRequest::Health(_) => None,
         }
     }
-}
-
-/// The login of a health check.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(super) struct Login {
-    pub(super) user: Option<String>,
-    pub(super) password: Option<String>,
-    pub(super) database: Option<String>,
 }
 
 /// The request of a health check.
@@ -370,7 +326,7 @@ impl Pool {
     }
 }
 
-/// A service. If a field is `None`, the default of `lb` applies.
+/// A service. The keys that are fields here have another form in `lb_config`, such as a range of ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Service {
     #[serde(skip)]
@@ -389,35 +345,11 @@ pub(super) struct Service {
     pub(super) route: Route,
     /// The path that selects the replicas. It is removed if the pool tests the same path.
     pub(super) replica: Option<String>,
-    pub(super) algorithm: Option<Algorithm>,
-    #[serde(serialize_with = "duration")]
-    pub(super) affinity: Option<Duration>,
-    /// For a service that uses one server at a time: whether a preferred server is used again after
-    /// it has recovered.
-    pub(super) failback: Option<bool>,
-    pub(super) mode: Option<Mode>,
-    pub(super) max_connections: Option<u32>,
-    /// How connections are rejected if a limit is reached.
-    pub(super) on_full: Option<RejectAction>,
-    #[serde(serialize_with = "duration")]
-    pub(super) queue_timeout: Option<Duration>,
-    #[serde(serialize_with = "duration")]
-    pub(super) full_queue_timeout: Option<Duration>,
-    pub(super) queue_when: Option<QueueWhen>,
-    /// How many other servers are tried if a server refuses a connection.
-    pub(super) retries: Option<u8>,
-    /// Limits for each client address.
-    pub(super) source: Option<SourceLimits>,
     pub(super) allow: Vec<IpNet>,
     pub(super) deny: Vec<IpNet>,
-    pub(super) accept_proxy: Vec<IpNet>,
-    pub(super) on_change: Option<ConnectionAction>,
-    pub(super) on_down: Option<ConnectionAction>,
-    #[serde(serialize_with = "duration")]
-    pub(super) drain_timeout: Option<Duration>,
-    #[serde(serialize_with = "duration")]
-    pub(super) idle_timeout: Option<Duration>,
-    pub(super) on_idle: Option<OnIdle>,
+    /// All other keys.
+    #[serde(flatten)]
+    pub(super) keys: ServiceKeys,
 }
 
 impl Service {
@@ -431,25 +363,9 @@ impl Service {
             pool: pool.name.clone(),
             route: pool.route(),
             replica: pool.replica_path().map(str::to_owned),
-            algorithm: None,
-            affinity: None,
-            failback: None,
-            mode: None,
-            max_connections: None,
-            on_full: None,
-            queue_timeout: None,
-            full_queue_timeout: None,
-            queue_when: None,
-            retries: None,
-            source: None,
-            on_change: None,
-            on_down: None,
-            drain_timeout: None,
-            idle_timeout: None,
-            on_idle: None,
             allow: Vec::new(),
             deny: Vec::new(),
-            accept_proxy: Vec::new(),
+            keys: ServiceKeys::default(),
         }
     }
 
@@ -457,6 +373,7 @@ impl Service {
     /// Call this after `idle_timeout` is set.
     pub(super) fn send_keepalives(&mut self, line: &Line, notes: &mut Notes) {
         if self
+            .keys
             .idle_timeout
             .is_some_and(|it| it <= Duration::from_secs(60))
         {
@@ -465,7 +382,7 @@ impl Service {
                 notes,
             );
         }
-        self.mode = Some(Mode::Proxy);
+        self.keys.mode = Some(Mode::Proxy);
         let reason = "mode = \"proxy\", which sends keepalives after 60 s of silence. If the clients \
                       or the servers send their own, remove `mode` to use the faster kernel path";
         line.info(reason, notes);
@@ -474,15 +391,13 @@ impl Service {
     /// Makes all clients begin with a header of the PROXY protocol, as `line` does. Call this after
     /// the access rules are set.
     pub(super) fn expect_proxy_headers(&mut self, line: &Line, notes: &mut Notes) {
-        self.mode = Some(Mode::Proxy);
-        self.accept_proxy = IpNet::new(self.listen.ip(), 0)
-            .iter()
-            .map(IpNet::trunc)
-            .collect();
+        self.keys.mode = Some(Mode::Proxy);
+        let everywhere = IpNet::new(self.listen.ip(), 0).ok();
+        self.keys.accept_proxy = everywhere.map(|network| vec![network.trunc()]);
         if self.allow.is_empty() && self.deny.is_empty() {
             line.info("every client can name any address. Restrict `accept_proxy` to the balancers in front", notes);
         } else {
-            line.warn("`allow` and `deny` apply to the address in the header. Move the addresses of the balancers in front to `accept_proxy`", notes);
+            line.warn_about_access("`allow` and `deny` apply to the address in the header. Move the addresses of the balancers in front to `accept_proxy`", notes);
         }
     }
 }
@@ -507,6 +422,8 @@ pub(super) enum Severity {
     Minor,
     /// An operator has to decide.
     Major,
+    /// An access rule is dropped, so the result must not run before an operator has decided.
+    Access,
 }
 
 impl Note {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use lb_config::{Algorithm, ConnectionAction, Observe, ProxyVersion, SourceLimits};
+use lb_config::{Algorithm, BreakerKeys, ConnectionAction, Observe, ProxyVersion, SourceLimits};
 
 use super::access_rules::OrderedRules;
 use super::address::{AddressSpec, ServerAddresses, is_local_socket, parse_ports, parse_prefix};
@@ -16,7 +16,7 @@ use super::mapping::{
     DIRECTIVES, Effect, NO_LOCAL_RETRIES, OLD_PROCESS_ONLY, OWN_NAME_SERVER, default_number,
     default_time,
 };
-use super::model::{Check, Host, Notes, Pool, Server, ServerAddress, Service, SourceConfig};
+use super::model::{Host, Notes, Pool, Server, ServerAddress, Service, SourceConfig};
 use super::names::Names;
 use super::proxy_mode::is_balanced_in_connect;
 use super::values::{VALUES, find_mistyped, invalid_value};
@@ -232,13 +232,12 @@ impl Upstream {
         let failure_limits = first.filter(|(max_fails, timeout)| {
             *max_fails > 0 && !timeout.is_zero() && can_exclude_servers
         });
-        self.pool.check = Check {
-            rise: Some(1),
-            observe: failure_limits.map(|_| Observe::Layer4),
+        self.pool.check.keys.rise = Some(1);
+        self.pool.check.keys.observe = failure_limits.map(|_| Observe::Layer4);
+        self.pool.check.breaker = BreakerKeys {
             error_limit: failure_limits.map(|(max_fails, _)| max_fails),
             error_window: failure_limits.map(|(_, timeout)| timeout),
             open_time: failure_limits.map(|(_, timeout)| timeout),
-            ..Check::default()
         };
         if can_exclude_servers && self.failures.iter().any(|other| Some(*other) != first) {
             let reason = "those of the first server are used for all";
@@ -432,7 +431,10 @@ impl ServerBlock {
                 rule @ ("allow" | "deny") => {
                     let prefix = parse_prefix(line.word(1));
                     if prefix.is_none() && line.lowercase_word(1) != "all" {
-                        line.warn("it is not an address", notes);
+                        match line.word(1) {
+                            "unix:" => line.warn("it is not an address", notes),
+                            _ => line.warn_about_access("it is not an address", notes),
+                        }
                     } else if !server.rules.add(prefix, rule == "allow") {
                         let reason = "no effect, because an earlier rule matches all its clients";
                         line.info(reason, notes);
@@ -532,10 +534,10 @@ impl ServerBlock {
                     source.notes.warn(number, directive, NO_LOCAL_RETRIES);
                 }
                 let mut service = Service::new(&name, self.line.number, listen, pool);
-                service.algorithm = Some(upstream.algorithm);
-                service.retries = self.retries.filter(|_| pool.servers.len() > 1);
+                service.keys.algorithm = Some(upstream.algorithm);
+                service.keys.retries = self.retries.filter(|_| pool.servers.len() > 1);
                 let idle = self.idle;
-                service.idle_timeout =
+                service.keys.idle_timeout =
                     Some(idle.unwrap_or_else(|| default_time("nginx", "proxy_timeout")));
                 let mut values = line
                     .words
@@ -545,8 +547,8 @@ impl ServerBlock {
                 for line in self.keepalives.iter().chain(to_clients) {
                     service.send_keepalives(line, &mut source.notes);
                 }
-                service.on_down = Some(ConnectionAction::Keep);
-                service.source = self.client_connections.map(|limit| SourceLimits {
+                service.keys.on_down = Some(ConnectionAction::Keep);
+                service.keys.source = self.client_connections.map(|limit| SourceLimits {
                     connections: Some(limit),
                     ..SourceLimits::default()
                 });

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use lb_config::print::duration;
 use lb_config::toml_text::to_table;
-use lb_config::{CheckKind, Condition, Pattern};
+use lb_config::{CheckKind, Condition, Login, Pattern};
 use serde::Serialize;
 use toml::{Table, Value, toml};
 
-use super::model::{Check, CheckRequest, Login, Pool, Role, RoleQuery, Server};
+use super::model::{Check, CheckRequest, Pool, Role, RoleQuery, Server};
 use super::server_protocols;
 use super::systems::{self, MONGODB, PATRONI, POSTGRESQL};
 
@@ -41,14 +41,16 @@ pub(super) fn pool_keys(pool: &Pool) -> Table {
         CheckRequest::Health(kind) => (request_keys(kind), Table::new()),
         CheckRequest::Role { kind, .. } => role_check(kind, &pool.check),
     };
-    check.extend(to_table(&pool.check));
+    check.insert("headers".to_owned(), to_table(&pool.check.headers).into());
+    check.extend(to_table(&pool.check.keys));
+    check.extend(to_table(&pool.check.breaker));
     if let Some(name) = &pool.sentinel {
         role.insert("sentinel".to_owned(), name.as_str().into());
     }
     to_table(&PoolKeys {
         slow_start: pool.slow_start,
         send_proxy: pool.send_proxy,
-        login: pool.check.login.as_ref(),
+        login: pool.check.keys.login.as_ref(),
         check,
         role,
         servers: &pool.servers,

@@ -72,7 +72,7 @@ pub(super) fn select(source: &mut SourceConfig) {
     };
     for service in &mut source.services {
         if let Some(reason) = needs_proxy(service) {
-            service.mode = Some(Mode::Proxy);
+            service.keys.mode = Some(Mode::Proxy);
             let reason = format!("mode = \"proxy\", because {reason}");
             source.notes.info(service.line, "forwarding", reason);
         }

@@ -31,18 +31,22 @@ fn limit_pool(pool: &mut Pool, notes: &mut Notes) {
     };
     let check = &mut pool.check;
     let intervals = Duration::from_millis(10)..=Duration::from_hours(1);
-    limits.time("interval", &mut check.interval, &intervals);
-    limits.time("fast_interval", &mut check.fast_interval, &intervals);
-    limits.time("timeout", &mut check.timeout, &intervals);
-    limits.number("fall", &mut check.fall, &COUNT);
-    limits.number("error_limit", &mut check.error_limit, &COUNT);
+    limits.time("interval", &mut check.keys.interval, &intervals);
+    limits.time("fast_interval", &mut check.keys.fast_interval, &intervals);
+    limits.time("timeout", &mut check.keys.timeout, &intervals);
+    limits.number("fall", &mut check.keys.fall, &COUNT);
+    limits.number("error_limit", &mut check.breaker.error_limit, &COUNT);
     let circuit_breaker_times = Duration::from_millis(100)..=DAY;
     limits.time(
         "error_window",
-        &mut check.error_window,
+        &mut check.breaker.error_window,
         &circuit_breaker_times,
     );
-    limits.time("open_time", &mut check.open_time, &circuit_breaker_times);
+    limits.time(
+        "open_time",
+        &mut check.breaker.open_time,
+        &circuit_breaker_times,
+    );
     let slow_start = Duration::from_secs(1)..=Duration::from_hours(1);
     limits.time("slow_start", &mut pool.slow_start, &slow_start);
     for server in &mut pool.servers {
@@ -57,17 +61,17 @@ fn limit_service(service: &mut Service, notes: &mut Notes) {
     };
     limits.number(
         "max_connections",
-        &mut service.max_connections,
+        &mut service.keys.max_connections,
         &CONNECTIONS,
     );
     let second = Duration::from_secs(1);
-    limits.time("affinity", &mut service.affinity, &(second..=DAY));
+    limits.time("affinity", &mut service.keys.affinity, &(second..=DAY));
     limits.time(
         "idle_timeout",
-        &mut service.idle_timeout,
+        &mut service.keys.idle_timeout,
         &(second..=DAY * 7),
     );
-    if let Some(source) = &mut service.source {
+    if let Some(source) = &mut service.keys.source {
         limits.number("connections", &mut source.connections, &CONNECTIONS);
     }
 }

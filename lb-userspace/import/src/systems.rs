@@ -35,6 +35,13 @@ pub(super) fn defaults(system: &str, table: &str, keys: &[&str]) -> Table {
     values.collect()
 }
 
+/// Returns the list of queries in a system's check.
+pub(super) fn queries(system: &str) -> impl Iterator<Item = &'static str> {
+    let list = get(system).pool_default(&["check", "query"]);
+    let list = list.and_then(Value::as_array).into_iter().flatten();
+    list.filter_map(Value::as_str)
+}
+
 /// Returns the path for which Patroni returns 200 on each server with this role.
 pub(super) fn patroni_path(role: Role) -> &'static str {
     let test = get(PATRONI).pool_default(&["role", role.key()]);
@@ -150,10 +157,10 @@ fn override_defaults(wanted: &Table, defaults: &Table, merged: &[&str]) -> Table
         };
         keys.extend(value.map(|value| (key.clone(), value)));
     }
-    for (key, default) in defaults
-        .iter()
-        .filter(|(key, _)| !wanted.contains_key(*key))
-    {
+    let is_replaced = |key: &str| {
+        wanted.contains_key(key) || key == "min_idle_timeout" && wanted.contains_key("idle_timeout")
+    };
+    for (key, default) in defaults.iter().filter(|(key, _)| !is_replaced(key)) {
         let value = value_without_system(key, wanted);
         if value != *default {
             keys.insert(key.clone(), value);

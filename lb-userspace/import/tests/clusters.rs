@@ -349,3 +349,20 @@ fn failed_checks_are_spaced_unless_the_system_sets_the_timing() {
         assert_eq!(config.pools["primary"].check.space_failures, !improve);
     }
 }
+
+#[test]
+fn a_pool_of_redis_recognizes_the_second_address_of_a_server() {
+    let ping = " tcp-check send PING\\r\\n\n tcp-check expect string +PONG\n";
+    for (steps, first_query) in [("", "INFO replication"), (ping, "PING")] {
+        for improve in [false, true] {
+            let (config, result) = convert(&tcp_check(&format!("{steps}{REDIS_ROLE}")), improve);
+            let pool = config.pools.values().next().unwrap();
+            let lb_config::CheckKind::Query { query, .. } = &pool.check.kind else {
+                panic!("{}", result.text);
+            };
+            assert_eq!(query[0], first_query);
+            assert!(query.contains(&"INFO server".to_owned()), "{query:?}");
+            assert!(pool.identity.as_ref().unwrap().server.is_some());
+        }
+    }
+}

@@ -320,6 +320,20 @@ fn timeout_queue_only_applies_to_full_servers() {
 }
 
 #[test]
+fn a_timeout_queue_that_is_shorter_than_the_retries_has_a_note() {
+    let cases: [(_, _, &[&str]); 4] = [
+        ("timeout queue 1s", "maxconn 9", &["instead of 1s"]),
+        ("timeout queue 3s", "maxconn 9", &[]),
+        ("timeout queue 1s\n retries 0", "maxconn 9", &[]),
+        ("timeout queue 1s", "", &[]),
+    ];
+    for (lines, options, expected) in cases {
+        let section = patroni("db", 5000, "/primary", [options, ""]);
+        convert(&format!("{section}\n {lines}\n")).expect_warnings(expected);
+    }
+}
+
+#[test]
 fn guesses_have_a_comment_with_a_valid_alternative() {
     let imported = convert(&patroni("db", 5000, "/primary", ["", ""]));
     imported.expect_warnings(&[]).expect_text(&[
@@ -683,15 +697,65 @@ fn a_header_after_the_version_is_sent() {
 }
 
 #[test]
-fn only_in_mode_tcp_do_clients_stay_on_a_former_leader() {
-    for (mode, action) in [
-        ("tcp", ConnectionAction::Keep),
-        ("http", ConnectionAction::Reset),
-    ] {
+fn clients_leave_a_former_leader_in_each_mode() {
+    for mode in ["tcp", "http"] {
         let imported = convert(&haproxy(&format!(
             "mode {mode}\n option httpchk GET /primary"
         )));
-        assert_eq!(imported.config.services["db"].on_change, action, "{mode}");
+        assert_eq!(
+            imported.config.services["db"].on_change,
+            ConnectionAction::Reset,
+            "{mode}"
+        );
         assert!(!imported.text.contains("/replica"), "{}", imported.text);
+    }
+}
+
+#[test]
+fn only_a_dropped_access_rule_makes_the_file_invalid() {
+    let stream = |line: &str| nginx("server 10.0.0.1:80;", &format!("listen 80; {line}"));
+    let other = |condition: &str| {
+        haproxy(&format!(
+            "acl office src 10.0.0.0/8\n use_backend other {condition}"
+        )) + "\nbackend other\n"
+    };
+    for (text, is_dropped) in [
+        (
+            haproxy("tcp-request content reject if { src -f /missing }"),
+            true,
+        ),
+        (
+            haproxy("mode http\n http-request deny if { path_beg /admin }"),
+            true,
+        ),
+        (
+            haproxy("mode http\n http-request auth unless { http_auth(users) }"),
+            true,
+        ),
+        (
+            haproxy("bind :81 ssl crt a.pem ca-file ca.pem verify required"),
+            true,
+        ),
+        (haproxy("bind :81 interface eth1"), true),
+        (other("if !office"), true),
+        (stream("deny example.com;"), true),
+        (stream("ssl_verify_client on;"), true),
+        (other("if { req.ssl_sni a }"), false),
+        (
+            stream("ssl_verify_client off; allow 10.0.0.0/8; deny all;"),
+            false,
+        ),
+        (
+            haproxy("tcp-request connection reject unless { src 10.0.0.0/8 }"),
+            false,
+        ),
+        (haproxy("tcp-request content set-var(txn.a) src"), false),
+        (haproxy("mode http\n http-request set-header a b"), false),
+    ] {
+        let (path, bytes) = ("a".into(), text.clone().into());
+        let result = import(vec![InputFile { path, bytes }], &ImportOptions::default()).unwrap();
+        let file = result.guard + &result.text;
+        assert_eq!(Config::parse(&file).is_err(), is_dropped, "{text}\n{file}");
+        parse(&result.text);
     }
 }

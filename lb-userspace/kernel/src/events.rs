@@ -15,6 +15,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tracing::{Level, debug, enabled, warn};
 
+use crate::denied::LastDenial;
 use crate::firewall::BlockedClients;
 use crate::load::{Datapath, OpenError};
 use crate::tables::canonical_socket_address;
@@ -25,8 +26,17 @@ pub fn is_subscribed(urgency: Urgency) -> bool {
     urgency != Urgency::Ordinary || enabled!(Level::DEBUG)
 }
 
+/// What the agent has read from the ring buffer.
+#[derive(Debug, Default)]
+pub struct ReceivedEvents {
+    /// The number of events.
+    pub count: AtomicU64,
+    /// The last client that `allow` or `deny` has refused.
+    pub last_denial: LastDenial,
+}
+
 /// Starts a task that logs the kernel events of `datapath`, and reports failed connections to
-/// `engine` and blocked ones to `blocked`. Returns a counter of the kernel events that the task has read.
+/// `engine` and blocked ones to `blocked`. Returns what the task has read.
 ///
 /// # Errors
 /// The map EVENTS does not exist.
@@ -34,12 +44,12 @@ pub fn spawn(
     datapath: &Datapath,
     engine: mpsc::Sender<Event>,
     blocked: BlockedClients,
-) -> Result<Arc<AtomicU64>, OpenError> {
+) -> Result<Arc<ReceivedEvents>, OpenError> {
     let ring: RingBuf<MapData> = datapath.reopen_typed_map("EVENTS")?;
-    let events_received = Arc::new(AtomicU64::new(0));
-    let count = Arc::clone(&events_received);
+    let events_received = Arc::default();
+    let received = Arc::clone(&events_received);
     tokio::spawn(async move {
-        if let Err(error) = read_events(ring, &engine, &blocked, &count).await {
+        if let Err(error) = read_events(ring, &engine, &blocked, &received).await {
             warn!(%error, "cannot read the events of the kernel program any more");
         }
     });
@@ -72,7 +82,7 @@ async fn read_events(
     ring: RingBuf<MapData>,
     engine: &mpsc::Sender<Event>,
     blocked: &BlockedClients,
-    events_received: &AtomicU64,
+    received: &ReceivedEvents,
 ) -> io::Result<()> {
     // SAFETY: the ring buffer owns its file descriptor, always returns the same one, and lives as
     // long as the `AsyncFd`.
@@ -85,7 +95,7 @@ async fn read_events(
                 continue;
             };
             drop(record);
-            events_received.fetch_add(1, Ordering::Relaxed);
+            received.count.fetch_add(1, Ordering::Relaxed);
             log_event(&event);
             let failure = match Reason::from_number(event.reason) {
                 Some(Reason::BackendRefused | Reason::RefusalWithheld) => ClientFailure::Refused,
@@ -94,6 +104,11 @@ async fn read_events(
                 Some(Reason::Firewall) => {
                     let (client, listen) = addresses(&event);
                     blocked.add(client, listen);
+                    continue;
+                }
+                Some(Reason::Denied) => {
+                    let (client, listen) = addresses(&event);
+                    received.last_denial.set(client.ip(), listen);
                     continue;
                 }
                 _ => continue,

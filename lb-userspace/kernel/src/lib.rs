@@ -5,14 +5,16 @@
 //! and `events` read what the programs report. `queue` holds the connections that wait for a
 //! server. `own_macs` stores the Ethernet addresses of this host, and `link_mtus` the MTUs of its
 //! NICs. `firewall` serves the host's firewall, and `quiet` closes connections between two requests.
-//! `worker` runs a thread that handles messages.
+//! `denied` names the last client that the rules have refused. `worker` runs a thread that handles messages.
 
 pub mod bpf_syscall;
 pub mod clock;
 pub mod counters;
+pub mod denied;
 pub mod events;
 pub mod firewall;
 pub mod flows;
+mod lease;
 pub mod link_mtus;
 pub mod load;
 mod mirror;

@@ -16,7 +16,8 @@ const SOURCES: [&str; 5] = [
     "tests/bench/README.md",
 ];
 
-/// Expands to a `&[(&str, &str)]` with the path in the repository and the text of each page.
+/// Expands to a `&[(&str, &[u8])]` with the path in the repository and the content of each page
+/// and picture.
 ///
 /// Cargo only watches the listed pages. So it notices a new page when another page links to it.
 #[proc_macro]
@@ -47,12 +48,12 @@ fn list_pages() -> io::Result<String> {
     for page in pages {
         // With an absolute path, cargo would watch the old files after a move of the checkout.
         let file = "../".repeat(depth) + &page;
-        let _ = writeln!(list, "({page:?}, include_str!({file:?})),");
+        let _ = writeln!(list, "({page:?}, include_bytes!({file:?}).as_slice()),");
     }
-    Ok(format!("&[{list}]"))
+    Ok(format!("const {{ &[{list}] }}"))
 }
 
-/// Adds the Markdown files at or below `path`, which is relative to `root`.
+/// Adds the pages and pictures at or below `path`, which is relative to `root`.
 fn find_pages(root: &Path, path: &str, pages: &mut Vec<String>) -> io::Result<()> {
     let file = root.join(path);
     let kind = fs::metadata(&file)?;
@@ -61,7 +62,11 @@ fn find_pages(root: &Path, path: &str, pages: &mut Vec<String>) -> io::Result<()
             let child = format!("{path}/{}", entry?.file_name().display());
             find_pages(root, &child, pages)?;
         }
-    } else if kind.is_file() && path.ends_with(".md") {
+    } else if kind.is_file()
+        && [".md", ".svg", ".webp"]
+            .iter()
+            .any(|end| path.ends_with(end))
+    {
         pages.push(path.to_owned());
     }
     Ok(())

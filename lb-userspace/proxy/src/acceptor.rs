@@ -161,16 +161,15 @@ fn identify(
                 );
             }
             let listen = settings.listener_for(bound, destination);
-            if let Some(detours) = &shared.detours
-                && !shared.policy.is_proxied(listen)
-            {
-                detours.count(
-                    client,
-                    destination,
-                    settings.of(listen).proxies_local_clients,
-                );
+            if let Some(detours) = &shared.detours {
+                let (service, is_detour) = (settings.of(listen), !shared.policy.is_proxied(listen));
+                if is_detour {
+                    detours.count(client, destination, service.proxies_local_clients);
+                }
                 // The inherited filter would cost time, and keep the maps of this agent.
-                ListenerFilter::detach(&socket);
+                if is_detour || service.keeps_filter {
+                    ListenerFilter::detach(&socket);
+                }
             }
             let needs_header = settings.expects_header(listen, client.ip());
             (client.ip(), listen, destination, false, needs_header)

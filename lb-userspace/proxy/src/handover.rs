@@ -308,6 +308,17 @@ pub struct Inheritance {
 }
 
 impl Inheritance {
+    /// Returns the addresses of the listeners that [`Self::take`] would return.
+    ///
+    /// # Errors
+    /// The service manager's descriptors cannot be read.
+    pub fn peek_listeners() -> io::Result<Vec<SocketAddr>> {
+        let Some(description) = descriptor_store::peek_description()? else {
+            return Ok(Vec::new());
+        };
+        Ok(serde_json::from_slice::<State>(&description)?.listeners)
+    }
+
     /// Takes the descriptors from the service manager. If that fails, the connections are reset.
     pub fn take() -> Self {
         let inheritance = descriptor_store::take().and_then(|stored| match stored {

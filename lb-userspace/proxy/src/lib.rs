@@ -51,6 +51,7 @@ use parking_lot::Mutex;
 pub use policy::Policy;
 use rustix::net::Shutdown;
 use settings::{ServiceSettings, Settings};
+pub use sockets::find_port_conflicts;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::{debug, error, info, warn};
@@ -225,11 +226,7 @@ impl Proxy {
             match sockets::listen(listen, self.filter_of(service)) {
                 Ok(listener) => drop(opened.insert(listen, Arc::new(listener))),
                 Err(error) => {
-                    let why = sockets::explain_listen_error(listen, &error);
-                    missing.insert(
-                        listen,
-                        format!("service {} {why}", service.name.without_address()),
-                    );
+                    missing.insert(listen, sockets::explain_listen_error(service, &error));
                 }
             }
         }
@@ -263,11 +260,12 @@ impl Proxy {
         }
     }
 
-    /// Lets the listeners answer all SYNs for which the kernel's tables have no service.
+    /// Lets the listeners answer all SYNs for which the kernel's tables have no service, unless the file
+    /// restricts the interfaces.
     pub fn detach_unneeded_filters(&self) {
-        let mut unneeded = self.listeners.clone();
+        let (mut unneeded, settings) = (self.listeners.clone(), self.shared.settings());
         for (listen, service) in &self.shared.policy.tables().installed.services {
-            if !service.settings.is_proxied {
+            if !service.settings.is_proxied || settings.of(*listen).keeps_filter {
                 unneeded.remove(listen);
                 unneeded.remove(&wildcard_of(*listen));
             }
@@ -295,13 +293,14 @@ impl Proxy {
 
     /// Applies the settings of a new configuration. Must be called before its plan is applied.
     pub fn configure(&self, config: &Config) {
+        let settings = Settings::new(config).after(&self.shared.settings.lock());
         // An inherited listener has the filter of the previous agent.
-        for service in config.services.values() {
-            if service.mode != Mode::Proxy && !self.shared.policy.is_proxied(service.listen) {
-                self.attach_filter(service.listen);
+        for &Service { listen, mode, .. } in config.services.values() {
+            let is_in_kernel = mode != Mode::Proxy && !self.shared.policy.is_proxied(listen);
+            if is_in_kernel || settings.of(listen).keeps_filter {
+                self.attach_filter(listen);
             }
         }
-        let settings = Settings::new(config).after(&self.shared.settings.lock());
         *self.shared.settings.lock() = Arc::new(settings);
         self.shared.policy.tables().limits = config.limits;
         self.update_host(config);
@@ -562,6 +561,7 @@ impl ProxyReader {
                 "Raise the limit of {} open files (LimitNOFILE=, ulimit -n), and restart lb.",
                 open_files::limit()
             ),
+            manual: "reference/cli.md#open-files".to_owned(),
         })
     }
 }

@@ -29,6 +29,7 @@ use lb_engine::KernelTables;
 use lb_engine::retry::Refusal;
 use lb_kernel::clock;
 use lb_kernel::counters::{Counts, at_index};
+use lb_kernel::denied::LastDenial;
 use lb_kernel::sockets::ProxyHook;
 use lb_kernel::tables::{Family, mapped_address};
 use parking_lot::{Mutex, MutexGuard};
@@ -119,6 +120,8 @@ pub struct Policy {
     tables: Mutex<MemoryTables>,
     pub(super) hook: Option<ProxyHook>,
     pub(super) verdicts: Mutex<HashMap<(ServiceId, Reason), u64>>,
+    /// The last client that `allow` or `deny` has refused.
+    pub last_denial: LastDenial,
     next_cookie: AtomicU64,
 }
 
@@ -128,6 +131,7 @@ impl Policy {
             tables: Mutex::new(MemoryTables::new(installed)),
             hook,
             verdicts: Mutex::default(),
+            last_denial: LastDenial::default(),
             // Higher than the IDs of a previous agent, whose connections may still be open.
             next_cookie: AtomicU64::new(now_us() * 1000),
         }
@@ -177,6 +181,9 @@ impl Policy {
                 now,
             ),
         };
+        if selected == Err(Reason::Denied) {
+            self.last_denial.set(request.source, request.listen);
+        }
         let Some(assignment) = assignment(&tables, selected.map_err(refusal)?) else {
             // The kernel has a target from a plan that is still being applied.
             hook.inspect(|hook| hook.release(cookie));

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use lb_common::wire::proxy_header::Version;
-use lb_config::{Change, Config, LocalPath, Service};
+use lb_config::{Change, Config, LocalPath, Mode, Service};
 use rustix::net::getsockname;
 
 use super::connection::Client;
@@ -30,6 +30,9 @@ pub(super) struct ServiceSettings {
     /// False for the protocols of databases, whose drivers only send a FIN when they give up.
     pub(super) may_half_close: bool,
     pub(super) proxies_local_clients: bool,
+    /// True if the listener keeps its filter while the proxy serves all connections. The filter rejects
+    /// the clients behind interfaces that the file does not list.
+    pub(super) keeps_filter: bool,
 }
 
 impl Settings {
@@ -42,6 +45,8 @@ impl Settings {
                 send_proxy: pool.and_then(|pool| pool.send_proxy).map(Into::into),
                 may_half_close: pool.is_none_or(|pool| pool.sessions.is_none()),
                 proxies_local_clients: service.local_clients == LocalPath::Proxy,
+                keeps_filter: service.mode != Mode::Proxy
+                    && !config.serves_other_interfaces(service),
             };
             (service.listen, settings)
         });
@@ -85,6 +90,7 @@ impl Settings {
                 send_proxy: None,
                 may_half_close: true,
                 proxies_local_clients: false,
+                keeps_filter: false,
             })
     }
 

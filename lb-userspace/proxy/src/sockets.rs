@@ -1,11 +1,12 @@
 //! Opens the proxy's sockets.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-use lb_config::Config;
+use lb_config::{Config, Mode, Service, wildcard_of};
 use lb_kernel::firewall::ListenerFilter;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpTransparent;
@@ -50,6 +51,12 @@ pub(super) fn listen(
     address: SocketAddr,
     filter: Option<&ListenerFilter>,
 ) -> io::Result<TcpListener> {
+    let socket = bind(address, filter)?;
+    rustix::net::listen(&socket, BACKLOG)?;
+    Ok(socket.into())
+}
+
+fn bind(address: SocketAddr, filter: Option<&ListenerFilter>) -> io::Result<OwnedFd> {
     let socket = open(address)?;
     set_options(&socket)?;
     filter.map_or(Ok(()), |filter| filter.attach(&socket))?;
@@ -60,24 +67,48 @@ pub(super) fn listen(
         sockopt::set_ipv6_v6only(&socket, true)?;
     }
     rustix::net::bind(&socket, &address)?;
-    rustix::net::listen(&socket, BACKLOG)?;
-    Ok(socket.into())
+    Ok(socket)
 }
 
-/// Explains why the proxy cannot listen on `address`, and how to fix it.
-pub(super) fn explain_listen_error(address: SocketAddr, error: &io::Error) -> String {
+/// Returns why services of `config` could not listen, if the listeners at `own` are taken over or
+/// closed first. No client can notice this attempt.
+#[must_use]
+pub fn find_port_conflicts(config: &Config, own: &[SocketAddr]) -> Vec<String> {
+    let services = config.services.values();
+    let services = services.filter(|it| it.mode == Mode::Proxy || config.obeys_firewall());
+    let mut ports = BTreeSet::new();
+    let conflicts = services.filter_map(|service| {
+        let listen = service.listen;
+        let is_own = own.contains(&listen) || own.contains(&wildcard_of(listen));
+        let error = bind(listen, None).err().filter(|_| !is_own)?;
+        // A wildcard is one service for each address.
+        ports
+            .insert(listen.port())
+            .then(|| explain_listen_error(service, &error))
+    });
+    conflicts.collect()
+}
+
+/// Explains why a service cannot listen, and how to fix it.
+pub(super) fn explain_listen_error(service: &Service, error: &io::Error) -> String {
+    let (name, address) = (service.name.without_address(), service.listen);
     let port = address.port();
+    let bypass = match service.mode {
+        Mode::Proxy => "",
+        _ => "; to share the port, add the line firewall = \"bypass\" at the top of the file",
+    };
     let why = match error.kind() {
         ErrorKind::AddrInUse => format!(
             "another program has this port; stop it (`ss -ltnp sport = {port}` names it), or \
-             choose another port in the file (for a URL, with --listen-port; `lb try` needs none)"
+             choose another port in the file (for a URL, with --listen-port; `lb try` needs \
+             none){bypass}"
         ),
         ErrorKind::PermissionDenied => {
             format!("port {port} needs root or CAP_NET_BIND_SERVICE; choose a port from 1024 up")
         }
         _ => error.to_string(),
     };
-    format!("cannot listen on {address}: {why}")
+    format!("service {name} cannot listen on {address}: {why}")
 }
 
 /// Accepts a connection. Its socket inherits the options of the listener.

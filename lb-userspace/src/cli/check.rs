@@ -5,7 +5,6 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use lb_api::{Concern, ReloadResponse, Status, path};
-use lb_checks::credentials;
 use lb_config::text::printable;
 use lb_config::{Config, LoadError, Problem, explain_io_error};
 use lb_host::network::host_checks::{
@@ -17,8 +16,7 @@ use lb_host::process::log;
 use lb_import::Warning;
 use lb_kernel::load::{Features, Support, missing_on_host};
 use lb_kernel::sockets::containers;
-use lb_shell::agent::{haproxy_file, host_network};
-use lb_shell::peers::ChannelKeys;
+use lb_shell::agent::{haproxy_file, host_network, named_files};
 use serde::Serialize;
 
 use super::image::ImageOptions;
@@ -43,6 +41,10 @@ pub(super) struct Arguments {
     /// and show what works with its kernel: forwarding, queue, local clients, firewall
     #[arg(long)]
     host: bool,
+    /// Check whether this program could replace the agent with this process ID: its file, the host,
+    /// the ports of the services, and the logins. The packages do this before an upgrade restarts it
+    #[arg(long, value_name = "PID", conflicts_with_all = ["file", "config", "haproxy_config", "interface", "host", "offline", "print", "json"])]
+    restart: Option<u32>,
     /// Do not ask the servers whether the login has its grants
     #[arg(long)]
     offline: bool,
@@ -109,6 +111,9 @@ impl Finding {
 }
 
 pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
+    if let Some(pid) = arguments.restart {
+        return super::restart_check::execute(pid, out);
+    }
     let path = arguments.file.as_ref().unwrap_or(&arguments.config.path);
     // The URL is not quoted, because it can have a password.
     if path.to_string_lossy().contains("://") {
@@ -211,15 +216,18 @@ fn print_features(features: &Features, out: &mut dyn Write) -> io::Result<()> {
     )
 }
 
-/// Returns a warning if the agent cannot reset the connections of containers. `status` is that of the
-/// running agent, which may have fewer privileges than this process.
+/// Returns a note if containers use the proxy because the agent cannot reset them. `status` is that of
+/// the running agent, which may have fewer privileges than this process.
 fn predict_container_concern(config: &Config, file: &Path, status: &Status) -> Option<Concern> {
     config.cgroup.cgroup()?;
-    let concern = containers::concern();
+    let concern = containers::proxy_note();
     let can_reset =
         || super::unit_access::can_reset_containers(file).unwrap_or_else(containers::can_reset);
-    let applies =
-        status.host_concerns.contains(&concern) || config.steers_containers() && !can_reset();
+    let applies = status
+        .host_concerns
+        .iter()
+        .any(|it| it.what == concern.what)
+        || config.steers_containers() && !can_reset();
     applies.then_some(concern)
 }
 
@@ -235,12 +243,9 @@ fn check(
         config.interfaces.clone_from(&arguments.interface);
     }
     let mut errors = Vec::new();
-    let key_file = config.peers.as_ref().map(|peers| &peers.key_file.path);
     let read_files = || {
-        let errors = credentials::check_files(&config)
-            .into_iter()
-            .map(|(_, error)| error);
-        Vec::from_iter(errors.chain(key_file.and_then(|path| ChannelKeys::read(path).err())))
+        let problems = named_files::check(&config).into_iter();
+        Vec::from_iter(problems.map(|(_, problem)| problem))
     };
     let files = read_files().into_iter().map(Finding::without_position);
     let mut warnings = Vec::from_iter(config.suspicious_ports().map(Finding::without_position));

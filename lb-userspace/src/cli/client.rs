@@ -10,6 +10,7 @@ use hyper::client::conn::http1;
 use hyper::http::request::Builder;
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use lb_engine::balancer::StateFile;
 use lb_host::process::open_files;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -37,10 +38,8 @@ pub enum RequestError {
     },
     /// The agent did not respond in time.
     #[error(
-        "the agent on {} did not respond within {} s, and the kernel forwards connections with its \
-         last settings, also after a leader change; `journalctl -u lb` shows its log, and \
-         `systemctl restart lb` keeps open connections",
-        socket.display(), timeout.as_secs()
+        "the agent on {} did not respond within {} s, and {}; `journalctl -u lb` shows its log, and {}",
+        socket.display(), timeout.as_secs(), describe_clients(socket), describe_restart(socket)
     )]
     Timeout {
         /// The socket.
@@ -88,6 +87,29 @@ pub enum RequestError {
     InvalidResponse(#[source] serde_json::Error),
 }
 
+/// Returns true if the last agent on `socket` had no kernel program.
+fn is_proxy_only(socket: &Path) -> bool {
+    socket.with_file_name(StateFile::ProxyOnly.name()).exists()
+}
+
+/// Returns what happens to the clients while the agent on `socket` is dead or hangs.
+fn describe_clients(socket: &Path) -> &'static str {
+    match is_proxy_only(socket) {
+        true => "clients are not served",
+        false => {
+            "the kernel forwards connections with its last settings, also after a leader change, \
+                  but writes only for 60 s; clients of the proxy are not served"
+        }
+    }
+}
+
+fn describe_restart(socket: &Path) -> &'static str {
+    match is_proxy_only(socket) {
+        true => "`systemctl restart lb` starts a new agent",
+        false => "`systemctl restart lb` keeps open connections",
+    }
+}
+
 fn explain_connect_error(socket: &Path, cause: &io::Error) -> String {
     let fix = "`systemctl status lb` shows why. If the agent has another socket, use --socket";
     if cause.kind() == io::ErrorKind::NotFound
@@ -102,15 +124,16 @@ fn explain_connect_error(socket: &Path, cause: &io::Error) -> String {
     match cause.kind() {
         io::ErrorKind::NotFound => format!("it does not run; {fix}"),
         io::ErrorKind::ConnectionRefused if run_dir::is_private_socket(socket) => {
-            "it has died; start it again with `lb run`".to_owned()
+            format!(
+                "it has died, and {}; start it again with `lb run`",
+                describe_clients(socket)
+            )
         }
         // The socket file exists, but no process listens. A regular stop would have removed the
         // socket and the eBPF programs, so the agent has died.
         io::ErrorKind::ConnectionRefused => {
-            "it has died, and the kernel forwards connections with its last settings, also after a \
-             leader change; `systemctl status lb` shows why, and `systemctl restart lb` keeps open \
-             connections"
-                .to_owned()
+            let (clients, restart) = (describe_clients(socket), describe_restart(socket));
+            format!("it has died, and {clients}; `systemctl status lb` shows why, and {restart}")
         }
         io::ErrorKind::PermissionDenied => {
             "permission denied; run lb as root, or as a member of the socket's group".to_owned()

@@ -1,8 +1,8 @@
 //! Errors of commands, with their messages and exit codes.
 
+use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::{env, io};
 
 use lb_config::secrets::hide_passwords;
 use lb_config::text::printable_lines;
@@ -91,6 +91,11 @@ pub enum Failure {
         /// Why the request failed.
         source: RequestError,
     },
+    /// `lb rebalance` has closed none of the connections that it should. The reason is already printed.
+    #[error(
+        "no connection was closed; try again later, or set the service's `quiet_time` to a silence that only occurs between two requests"
+    )]
+    NotRebalanced,
     /// `lb trace`: the connection would be rejected. The reason is already printed.
     #[error("the connection would not be served")]
     NotServed,
@@ -216,12 +221,14 @@ pub(super) fn exit_with_usage(error: &clap::Error) -> ! {
 
 /// Hides the passwords of the command line in a message that quotes its arguments.
 fn hide_arguments(message: String) -> String {
-    let arguments = env::args_os().filter_map(|argument| argument.into_string().ok());
+    let arguments = super::COMMAND_LINE
+        .iter()
+        .filter_map(|argument| argument.to_str());
     arguments.fold(message, |message, argument| {
         let option = argument
             .split_once('=')
             .filter(|_| argument.starts_with('-'));
-        let value = option.map_or(argument.as_str(), |(_, value)| value);
+        let value = option.map_or(argument, |(_, value)| value);
         message.replace(value, &hide_passwords(value))
     })
 }

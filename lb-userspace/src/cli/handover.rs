@@ -140,9 +140,11 @@ fn prepare(socket: &Path, status: &Status, timeout: Duration) -> Result<Successo
         successors.warnings.extend(before.lost_pauses(status));
         successors.warnings.extend(proxy_warning(status));
     } else {
-        let local = status.standing.is_some();
         for service in paused {
-            let request = ResumeRequest { service, local };
+            let request = ResumeRequest {
+                service,
+                local: true,
+            };
             // Ignore an error of this request, so that the original failure is reported. The
             // service also resumes by itself after the timeout.
             drop(client::post(socket, path::RESUME, &request));
@@ -182,8 +184,7 @@ fn pause_services(
             drain: false,
             drain_ms: None,
             local: false,
-            // An older agent would reject the field, and all its pauses are local.
-            handover: status.standing.is_some(),
+            handover: true,
         };
         let response: PauseResponse = client::parse(&client::post(socket, path::PAUSE, &request)?)?;
         paused.extend(response.services);
@@ -218,7 +219,7 @@ fn wait_until_replicated(socket: &Path) -> Result<Successors, Failure> {
 impl Successors {
     /// Fails if no other balancer is connected.
     fn find(status: &Status) -> Result<Self, Failure> {
-        let all = status.all_peers();
+        let all = &status.peers;
         if all.is_empty() {
             let reason = "connections are not replicated, because the configuration has no [peers]";
             return Err(failure(reason.to_owned(), ACCEPT_LOSS));

@@ -63,7 +63,7 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     };
     let result =
         import(inputs, &options).map_err(|failure| Failure::Problems(vec![failure.to_string()]))?;
-    out.write_all(result.text.as_bytes())?;
+    write!(out, "{}{}", result.guard, result.text)?;
     out.flush()?;
     for remark in &result.remarks {
         log::print_line(&format!("note: {}", printable(remark)));

@@ -43,7 +43,7 @@ fn stats(table_is_full: bool) -> Stats {
         "verdicts": [], "services": [], "targets": [],
         "table": { "flows": 6, "flows_max": 1000, "pending_max": 1000, "refuses": table_is_full },
     });
-    serde_json::from_value(stats).unwrap()
+    lb_api::sample::stats(stats)
 }
 
 const STATE: &str = "/services/0/state";
@@ -182,10 +182,13 @@ fn the_first_line_names_the_cause_and_the_next_step() {
                 }
             }
         }
-        let mut status: Status = serde_json::from_value(value).unwrap();
+        let mut status: Status = lb_api::sample::status(value);
         let stats = stats(*name == "the connection table is full");
         status.table_full = stats.table.refuses;
         status.concerns = status.concerns(&stats.table, &[], &[]);
+        for concern in &status.concerns {
+            assert!(concern.manual.contains(".md#"), "{name}: {concern:?}");
+        }
         let mut printed = Vec::new();
         status::print(&status, &mut printed).unwrap();
         let printed = String::from_utf8(printed).unwrap();

@@ -28,6 +28,7 @@ mod ready;
 mod rebalance;
 mod report;
 mod reset;
+mod restart_check;
 mod run;
 mod run_dir;
 mod scope;
@@ -48,6 +49,7 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use client::RequestError;
@@ -126,7 +128,9 @@ enum Command {
     /// Even out the connections of a service: close just enough of them between two requests
     ///
     /// For clients that keep their connections, such as connection pools. Only closes those that their
-    /// server calls idle within 20 s, or that are quiet for a quiet_time in the file.
+    /// server calls idle within 20 s, or that are quiet for a quiet_time in the file. For a system that is no
+    /// database, such as Raft, a pause after an answer is enough. If it should close some and closes
+    /// none, the exit code is 1.
     Rebalance(rebalance::Arguments),
     /// Add a server until `lb clear`
     Add(change::Add),
@@ -246,7 +250,7 @@ impl Arguments {
             }
             Command::Set(arguments) => change::set(&arguments, out),
             Command::Drain(arguments) => change::drain(&arguments, out),
-            Command::Pause(arguments) => pause::pause(&arguments, out),
+            Command::Pause(arguments) => pause::pause(arguments, out),
             Command::Resume(arguments) => pause::resume(&arguments, out),
             Command::Rebalance(arguments) => rebalance::execute(&arguments, out),
             Command::Add(arguments) => change::add(arguments, out),
@@ -340,16 +344,20 @@ fn move_options_behind_command(mut arguments: Vec<OsString>) -> Vec<OsString> {
     arguments
 }
 
+/// The arguments of this process, from before their secrets are overwritten.
+static COMMAND_LINE: LazyLock<Vec<OsString>> = LazyLock::new(|| env::args_os().collect());
+
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     completion::complete();
-    let arguments = match image::translate(env::args_os().collect()) {
+    let arguments = match image::translate(COMMAND_LINE.clone()) {
         Ok(arguments) => help::with_groups(Arguments::command())
             .try_get_matches_from(move_options_behind_command(arguments))
             .and_then(|matches| Arguments::from_arg_matches(&matches))
             .unwrap_or_else(|error| error::exit_with_usage(&error)),
         Err(failure) => return failure.report(),
     };
+    lb_host::process::command_line::overwrite(lb_config::secrets::find_in_url);
     // Lock standard output once. No other thread prints to it.
     let mut out = io::BufWriter::new(io::stdout().lock());
     let code = match arguments.execute(&mut out) {

@@ -19,7 +19,7 @@ use super::{Connection, Failure, completion};
 const WITH_COMMAND: &str = "\
 With a command, as in `lb pause write --switchover -- patronictl switchover --force`:
   1. The service is paused. With --drain, long work first finishes while the service still serves,
-     and lb waits until only subscriptions are left.
+     and lb waits until only subscriptions are left. For Redis and Valkey, --drain is implied.
   2. The command runs. lb renews the pause, which ends within --timeout if lb is killed.
   3. The service resumes when a new check has confirmed its leader (other routes: a server), at the
      latest after --timeout. It also resumes if the command fails or is interrupted.
@@ -92,17 +92,18 @@ pub(super) struct Resume {
     connection: Connection,
 }
 
-pub(super) fn pause(arguments: &Pause, out: &mut dyn Write) -> Result<(), Failure> {
+pub(super) fn pause(mut arguments: Pause, out: &mut dyn Write) -> Result<(), Failure> {
+    if let Some((program, program_arguments)) = std::mem::take(&mut arguments.command).split_first()
+    {
+        command::fit_to_service(&mut arguments)?;
+        return command::run_during_pause(&arguments, program, program_arguments, out);
+    }
     let Pause {
         timeout,
         wait,
         connection,
-        command,
         ..
-    } = arguments;
-    if let Some((program, program_arguments)) = command.split_first() {
-        return command::run_during_pause(arguments, program, program_arguments, out);
-    }
+    } = &arguments;
     let print = |response: &PauseResponse, out: &mut dyn Write| {
         let timeout = humantime::format_duration(*timeout);
         for service in &response.services {
@@ -115,7 +116,7 @@ pub(super) fn pause(arguments: &Pause, out: &mut dyn Write) -> Result<(), Failur
         Ok(())
     };
     let mut drain = drain::Drain {
-        arguments,
+        arguments: &arguments,
         sleep: &sleep,
         report: &mut |response| connection.print_response(response, out, print),
         paused: None,

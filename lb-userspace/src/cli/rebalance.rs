@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use lb_api::{RebalanceRequest, RebalanceResponse, RebalancedServer, count, path, printable};
 use lb_config::ServiceName;
 
-use super::{Connection, Failure, completion};
+use super::{Connection, Failure, client, completion};
 
 /// The arguments of `lb rebalance`.
 #[derive(Debug, clap::Args)]
@@ -23,10 +23,17 @@ pub(super) struct Arguments {
 pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), Failure> {
     let (service, dry_run) = (arguments.service.clone(), arguments.dry_run);
     let request = RebalanceRequest { service, dry_run };
-    let print = |response: &_, out: &mut dyn Write| print(response, dry_run, out);
-    arguments
-        .connection
-        .change(path::REBALANCE, &request, out, print)
+    let connection = &arguments.connection;
+    let response = client::post(&connection.socket, path::REBALANCE, &request);
+    let body = response.as_ref().cloned().unwrap_or_default();
+    connection.print_response(response, out, |response, out| print(response, dry_run, out))?;
+    let RebalanceResponse { servers, .. } = client::parse(&body)?;
+    let has_failed = servers.iter().any(|server| server.to_close > 0)
+        && servers.iter().all(|server| server.closed == 0);
+    match has_failed && !dry_run {
+        true => Err(Failure::NotRebalanced),
+        false => Ok(()),
+    }
 }
 
 fn print(response: &RebalanceResponse, dry_run: bool, out: &mut dyn Write) -> io::Result<()> {

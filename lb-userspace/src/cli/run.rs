@@ -106,39 +106,48 @@ fn on_stop() -> impl TypedValueParser<Value = OnStop> {
         .try_map(move |text| parse(text).ok_or("unknown word"))
 }
 
-pub(super) fn execute(mut arguments: Arguments) -> Result<(), Failure> {
-    let is_file = |text: &mut String| {
-        !text.contains("://") && (text.ends_with(".toml") || Path::new(text).is_file())
-    };
-    if let Some(file) = arguments.url.take_if(is_file) {
-        arguments.config.path = file.into();
+impl Arguments {
+    /// Returns the settings for the agent. A first argument that names a file counts as `--config`.
+    pub(super) fn options(&mut self) -> Result<RunOptions, Failure> {
+        let is_file = |text: &mut String| {
+            !text.contains("://") && (text.ends_with(".toml") || Path::new(text).is_file())
+        };
+        if let Some(file) = self.url.take_if(is_file) {
+            self.config.path = file.into();
+        }
+        let state_dir = self.state_dir.clone().or(self.run_dir.clone());
+        let run_dir = self.run_dir.clone().map_or_else(run_dir::for_agent, Ok)?;
+        Ok(RunOptions {
+            bpffs: self.bpffs.clone(),
+            state_dir: state_dir.unwrap_or_else(|| run_dir::state_dir_for(&run_dir)),
+            run_dir,
+            container: self.image.container.then(|| Arc::new(Container::detect())),
+            source: match self.image.haproxy_files(&self.config.path) {
+                Some(paths) => ConfigSource::Haproxy(paths),
+                None => ConfigSource::File(self.config.path.clone()),
+            },
+            watch_config: self.watch_config,
+            interfaces: self.interface.clone(),
+            prefers_xdp: self.prefer_xdp,
+            on_stop: self.on_stop,
+            trial: None,
+            kubernetes: ApiAccess::from_environment(self.service_account.clone()),
+            resolver: SystemResolver {
+                resolv_conf: self.resolv_conf.clone(),
+                hosts: self.hosts.clone(),
+                ..SystemResolver::default()
+            },
+        })
     }
-    let state_dir = arguments.state_dir.or(arguments.run_dir.clone());
-    let run_dir = arguments.run_dir.map_or_else(run_dir::for_agent, Ok)?;
-    let mut options = RunOptions {
-        bpffs: arguments.bpffs,
-        state_dir: state_dir.unwrap_or_else(|| run_dir::state_dir_for(&run_dir)),
-        run_dir,
-        container: arguments
-            .image
-            .container
-            .then(|| Arc::new(Container::detect())),
-        source: match arguments.image.haproxy_files(&arguments.config.path) {
-            Some(paths) => ConfigSource::Haproxy(paths),
-            None => ConfigSource::File(arguments.config.path),
-        },
-        watch_config: arguments.watch_config,
-        interfaces: arguments.interface,
-        prefers_xdp: arguments.prefer_xdp,
-        on_stop: arguments.on_stop,
-        trial: None,
-        kubernetes: ApiAccess::from_environment(arguments.service_account),
-        resolver: SystemResolver {
-            resolv_conf: arguments.resolv_conf,
-            hosts: arguments.hosts,
-            ..SystemResolver::default()
-        },
-    };
+
+    /// Returns true if the agent has no file. Must be called after [`Self::options`].
+    pub(super) const fn has_url(&self) -> bool {
+        self.url.is_some()
+    }
+}
+
+pub(super) fn execute(mut arguments: Arguments) -> Result<(), Failure> {
+    let mut options = arguments.options()?;
     let format = match arguments.log_format {
         LogFormat::Text => Format::Text,
         LogFormat::Json => Format::Json,

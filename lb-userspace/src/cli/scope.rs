@@ -36,10 +36,8 @@ impl Scope {
         own.retain(|target| matches(&target.clone().into()));
         let (mut sessions, mut total) = (BusySessions::default(), 0);
         for target in &own {
-            if let Some(busy) = target.sessions.clone() {
-                sessions.merge(busy);
-                total += target.connections;
-            }
+            sessions.merge(target.sessions.clone());
+            total += target.connections;
         }
         progress.show(&sessions, total);
         let peers = status.peers.iter();

@@ -133,7 +133,6 @@ mod tests {
             })
         };
         let status = json!({
-            "version": "1", "interface": "eth0", "hook": "tc", "pid": 1, "uptime_ms": 1,
             "services": [
                 service("read", "replicas", "serving"),
                 service("write", "leader", "serving"),
@@ -141,7 +140,7 @@ mod tests {
             ],
             "pools": [{ "name": "kv", "leader": "n1", "term": 3, "problem": null, "servers": [] }],
         });
-        let status: Status = serde_json::from_value(status).unwrap();
+        let status: Status = lb_api::sample::status(status);
         let warning = |server: &str| leader_warning(&status, &("kv".into(), server.into()));
         let text = warning("n1").unwrap();
         let start = "kv/n1 is the leader: new connections of write will wait or be refused";

@@ -98,16 +98,9 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         write!(out, ": {}", Severity::Warning.paint(&headline))?;
     }
     writeln!(out)?;
-    // Agents of older versions only send `problems`.
-    if concerns.is_empty() {
-        for problem in problems {
-            let problem = format!("problem: {}", printable(problem));
-            writeln!(out, "{}", Severity::Bad.paint(&problem))?;
-        }
-    }
     for concern in concerns
         .iter()
-        .filter(|&concern| Some(concern) != first.as_ref())
+        .filter(|&concern| first.as_ref().is_none_or(|it| it.what != concern.what))
         // The other notes are already visible in the tables.
         .filter(|concern| concern.urgency != Urgency::Note || host_concerns.contains(concern))
     {
@@ -125,7 +118,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
             "{proxied} connections are proxied: they end if this host fails"
         )?,
     }
-    for peer in status.all_peers().iter().filter(|peer| peer.connected) {
+    for peer in status.peers.iter().filter(|peer| peer.connected) {
         print_peer(peer, out)?;
     }
     writeln!(out)?;
@@ -221,8 +214,7 @@ fn print_draining(draining: &[DrainingStatus], out: &mut dyn Write) -> io::Resul
         .right("OPEN", |target| target.connections.to_string())
         .right("RESET-IN", |target| duration(target.reset_in_ms))
         .left("WAITS-FOR", |target| {
-            let sessions = target.sessions.as_ref();
-            sessions.map_or_else(String::new, |it| it.describe(target.connections))
+            target.sessions.describe(target.connections)
         })
         .print(out)
 }
@@ -240,7 +232,7 @@ fn print_services(
         .state("STATE", |service| {
             service.state.label(table_is_full).to_owned()
         })
-        .right("OPEN", |service| service.open().to_string());
+        .right("OPEN", |service| service.connections.to_string());
     if services.iter().any(|service| service.queue.is_some()) {
         table = table.right("WAITING", waiting);
     }

@@ -242,6 +242,7 @@ pub fn status() -> Status {
             read_note: None,
             last_leader: None,
             is_blind: false,
+            loses_writes_in_switchover: false,
             advice: Default::default(),
             name: "kv".into(),
             leader: Some("n1".into()),
@@ -294,7 +295,7 @@ fn service(
 ) -> ServiceStatus {
     ServiceStatus {
         queues_only_if_full: false,
-        connections: None,
+        connections: targets.iter().map(|target| target.connections).sum(),
         is_imbalanced: false,
         queue: None,
         max_connections: None,
@@ -351,6 +352,7 @@ fn check(code: &str, detail: &str) -> Option<CheckStatus> {
     Some(CheckStatus {
         cause: None,
         http_status: None,
+        only_service_port_fails: false,
         code: code.into(),
         detail: detail.into(),
         took_ms: 2,

@@ -23,7 +23,7 @@ fn with_peer(missing: &[(&str, u64)]) -> Status {
         peer.add_missing(reason, connections);
     }
     Status {
-        peer: Some(peer),
+        peers: vec![peer],
         ..status()
     }
 }
@@ -79,11 +79,11 @@ fn a_single_balancer_cannot_hand_over() {
 fn every_balancer_that_may_get_the_vips_must_have_the_connections() {
     fn with_three_peers(missing: &[(&str, u64)]) -> Status {
         let mut status = with_peer(&[]);
-        let mut second = with_peer(missing).peer.unwrap();
+        let mut second = with_peer(missing).peers.remove(0);
         second.address = [10, 0, 0, 8].into();
         let mut off = PeerStatus::new([10, 0, 0, 7].into());
         off.problem = Some("no answer".to_owned());
-        status.peers = vec![off, status.peer.clone().unwrap(), second];
+        status.peers = vec![off, status.peers.remove(0), second];
         status.services[0].resumes_in_ms = Some(60_000);
         status
     }

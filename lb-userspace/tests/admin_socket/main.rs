@@ -206,13 +206,15 @@ fn not_ready_if_clients_cannot_connect() {
         };
         let mut status = status();
         status.problems = vec!["eth0 has no \u{1b}carrier".to_owned()];
+        let stats = lb_api::sample::stats(json!({}));
+        status.concerns = status.concerns(&stats.table, &[], &[]);
         let _ = reply.send(Ok(status));
     });
     let reason = "lb: not ready: eth0 has no ?carrier";
     assert_fails(&agent.lb(&["ready"]), 1, reason);
     let output = agent.lb(&["status"]);
-    let second_line = text(&output.stdout).lines().nth(1);
-    assert_eq!(second_line, Some("problem: eth0 has no ?carrier"));
+    let printed = text(&output.stdout);
+    assert!(printed.contains("has no ?carrier"), "{printed}");
 }
 
 #[test]
@@ -641,7 +643,7 @@ fn pause_waits_for_the_paused_services_only() {
             address: "10.0.0.12:8081".parse().unwrap(),
             connections: 1,
             reset_in_ms: 1000,
-            sessions: None,
+            sessions: Default::default(),
         }
     }
     let agent = Agent::start(|query| match query {

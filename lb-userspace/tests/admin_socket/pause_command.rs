@@ -344,7 +344,8 @@ fn the_command_does_not_start_after_its_pause_has_expired() {
     let agent = RecordingAgent::start();
     agent.change(|status| status.draining.push(draining_target()));
     let lb = agent.pause(&["--drain", "--timeout", "1s"], &["echo", "started"]);
-    let error = "lb: the pause has expired before its drain has ended; the command was not started";
+    let error = "waiting for open connections: 1 not known to be idle\n\
+                 lb: the pause has expired before its drain has ended; the command was not started";
     lb.finish("kv-write: resumed\n", 1, error);
 }
 
@@ -357,7 +358,7 @@ fn draining_target() -> DrainingStatus {
         address: "10.0.0.11:8081".parse().unwrap(),
         connections: 1,
         reset_in_ms: 500,
-        sessions: None,
+        sessions: Default::default(),
     }
 }
 
@@ -379,6 +380,27 @@ fn the_command_starts_after_the_drain() {
     lb.signal(Signal::SIGTERM);
     let error = "lb: interrupted by SIGTERM; the command was not started";
     lb.finish("kv-write: resumed\n", 1, error);
+}
+
+#[test]
+fn a_drain_is_only_implied_if_a_switchover_would_lose_writes() {
+    for loses_writes in [false, true] {
+        let agent = RecordingAgent::start();
+        agent.change(|status| {
+            status.pools[0].loses_writes_in_switchover = loses_writes;
+            status.draining.push(draining_target());
+        });
+        let mut lb = agent.pause(&[], &["echo", "started"]);
+        if loses_writes {
+            agent.expect_more("status");
+            lb.signal(Signal::SIGTERM);
+            let error = "lb: interrupted by SIGTERM; the command was not started";
+            lb.finish("kv-write: resumed\n", 1, error);
+        } else {
+            lb.expect("started\n");
+            lb.finish(RESUMED, 0, "");
+        }
+    }
 }
 
 #[test]

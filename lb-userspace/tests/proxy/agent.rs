@@ -204,6 +204,16 @@ impl Agent {
         self.log()
     }
 
+    /// Returns the arguments of the agent, as `ps` shows them.
+    pub fn command_line(&self) -> String {
+        let pid = self.process.as_ref().unwrap().id();
+        fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap()
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.process.as_ref().unwrap().id()
+    }
+
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(self.process.as_ref().unwrap()), signal).unwrap();
     }
@@ -284,7 +294,7 @@ impl Agent {
     #[track_caller]
     pub fn wait_for_connections(&self, count: u64) {
         self.wait_for_status("the connection count", |status| {
-            status.services[0].connections == Some(count)
+            status.services[0].connections == count
         });
     }
 

@@ -65,15 +65,8 @@ fn a_container_without_privileges_gets_the_proxy_and_accepts_the_names_of_contai
     agent.wait_for_targets(&["n1"]);
     assert_eq!(agent.query::<Status>("status").hook, Hook::None);
     let (client, accepted) = agent.connect(&server);
-    let wait_for_web_port = |openings| {
-        let count = || agent.log().matches("metrics and the API are at").count();
-        wait_for("the web port", || (count() == openings).then_some(()));
-    };
-    wait_for_web_port(1);
     agent.lb(&["reload"]);
     exchange(&client, &accepted);
-    // A reload opens the port again, which resets its connections.
-    wait_for_web_port(2);
     for (host, code) in [
         ("lb:8404", "200"),
         ("lb.db.svc", "200"),

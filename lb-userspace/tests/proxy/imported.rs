@@ -10,6 +10,28 @@ use crate::server::{LEADER, Port, Server};
 use crate::{exchange, wait_for};
 
 #[test]
+fn a_file_that_has_lost_an_access_rule_does_not_run() {
+    let mut agent = Agent::new(&[], "");
+    let file = "listen a\n bind :1\n server n1 10.0.0.1:1
+        tcp-request connection reject unless { src,map_ip(clients.map) -m found }\n";
+    agent.write_readable("lb.toml", file);
+    agent.source_option = "--haproxy-config";
+    assert!(agent.run_and_fail().contains("the rule is left out"));
+    let text = String::from_utf8(agent.output(&["import", "lb.toml"]).stdout).unwrap();
+    agent.write_file(&text);
+    let error = agent.error(&["check", "-f", "lb.toml"]);
+    assert!(
+        error.contains("lb.toml:2") && error.contains("remove this line"),
+        "{error}"
+    );
+    let lines = text
+        .lines()
+        .filter(|line| !line.starts_with("dropped_access_rules"));
+    agent.write_file(&Vec::from_iter(lines).join("\n"));
+    agent.lb(&["check", "-f", "lb.toml"]);
+}
+
+#[test]
 fn commands_reach_disabled_and_tracking_servers_and_keep_sessions() {
     let (server, other) = (Server::new(LEADER), Port::new());
     let mut agent = Agent::new(&[], "");

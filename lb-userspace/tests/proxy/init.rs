@@ -52,6 +52,19 @@ fn a_sentinel_leads_to_its_primary() {
 }
 
 #[test]
+fn the_file_for_a_private_server_only_allows_private_clients() {
+    let url = format!("redis://{}", redis("role:master\r\n").0);
+    for (options, count) in [(&[][..], 2), (&["--allow", "all"], 0)] {
+        let file = Agent::new(&[], "").lb(&[&["init", &url], options].concat());
+        assert_eq!(
+            file.matches("\nallow = \"private\"\n").count(),
+            count,
+            "{file}"
+        );
+    }
+}
+
+#[test]
 fn a_sentinel_whose_primary_is_dead_gives_no_file() {
     let dead = crate::server::Port::new();
     let (sentinel, _) = redis(&format!(

@@ -19,6 +19,7 @@ mod server;
 mod stored_state;
 mod trial;
 mod user;
+mod web_port;
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};

@@ -194,3 +194,18 @@ fn after_a_stop_the_next_agent_gets_the_port_at_once() {
     let (client, accepted) = agent.connect(&server);
     exchange(&client, &accepted);
 }
+
+#[test]
+fn the_status_says_that_a_dead_agent_serves_no_clients() {
+    let (_leader, mut agent) = leader_and_agent();
+    agent.stop(Signal::KILL);
+    let error = agent.error(&["status"]);
+    assert!(
+        error.contains("has died, and clients are not served"),
+        "{error}"
+    );
+    assert!(
+        !error.contains("kernel") && !error.contains("keeps"),
+        "{error}"
+    );
+}

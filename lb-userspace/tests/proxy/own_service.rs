@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::thread;
 
-use lb_api::{Role, ServerState};
+use lb_api::{PoolStatus, Role, ServerState, ServerStatus};
 use lb_config::{CheckKind, Config, Extractor, RoleCheck};
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
@@ -116,15 +116,18 @@ impl Cluster {
                     pool.servers.iter().any(|it| {
                         (it.address, it.state, it.role) == (*address, ServerState::Up, role)
                             && (pool.leader.as_ref() == Some(&it.name)) == (id == leader)
-                            && it.check.as_ref().is_some_and(|check| {
-                                Some(check.ago_ms + check.took_ms + 10) < pool.leader_since_ms
-                            })
+                            && is_checked_since_election(pool, it)
                     })
                 };
                 self.all.iter().enumerate().all(is_right)
             });
         }
     }
+}
+
+fn is_checked_since_election(pool: &PoolStatus, server: &ServerStatus) -> bool {
+    let check = server.check.as_ref();
+    check.is_some_and(|check| Some(check.ago_ms + check.took_ms + 10) < pool.leader_since_ms)
 }
 
 fn only_primary(node: &Node, path: &str) -> (u16, Json) {
@@ -476,6 +479,11 @@ fn the_file_of_init_spreads_the_reads_before_and_after_an_election() {
             hides_cut_off,
             "{path}"
         );
+        // Without terms, only a check between two elections shows their order.
+        agent.wait_for_status("checks after the election", |status| {
+            let pool = &status.pools[0];
+            (pool.servers.iter()).all(|server| is_checked_since_election(pool, server))
+        });
         // The leader is replaced, but goes on claiming its role.
         cluster.claims.store(0b110, SeqCst);
         expect_leader(&agent, cluster.all[2]);
@@ -577,31 +585,84 @@ fn a_status_is_no_rule_while_the_followers_show_that_they_load() {
 }
 
 #[test]
-fn readiness_and_the_identity_are_offered_as_comments() {
+fn readiness_is_offered_as_a_comment_and_a_shared_id_is_set() {
     let cluster = Cluster::start(|node, path| match path {
         "/status" => {
             let state = if node.leads { "Leader" } else { "Follower" };
-            (200, json!({ "state": state, "cluster_id": "c7" }))
+            let page =
+                json!({ "state": state, "clusterName": "kv", "raft": { "clusterUuid": "c7" } });
+            (200, page)
         }
         "/ready" => (if node.leads { 200 } else { 503 }, Json::Null),
         "/health" => (200, Json::Null),
         _ => (404, Json::Null),
     });
     let file = Agent::new(&[], "").lb(&["init", &cluster.url("/status")]);
-    let settings = |file: &str| {
-        let pool = Config::parse(file).unwrap().pools.remove("db").unwrap();
-        (
-            pool.check.kind,
-            pool.identity.and_then(|identity| identity.cluster),
-        )
-    };
-    assert_eq!(settings(&file), (CheckKind::http_get(None), None));
-    let turned_on = file
-        .replace("# check.", "check.")
-        .replace("# identity.", "identity.");
+    let pool = |file: &str| Config::parse(file).unwrap().pools.remove("db").unwrap();
+    assert_eq!(pool(&file).check.kind, CheckKind::http_get(None));
     let check = CheckKind::http_get(Some("/health".to_owned()));
-    assert_eq!(
-        settings(&turned_on),
-        (check, Some(Extractor::Pointer("/cluster_id".to_owned())))
-    );
+    assert_eq!(pool(&file.replace("# check.", "check.")).check.kind, check);
+    let id = Extractor::Pointer("/raft/clusterUuid".to_owned());
+    assert_eq!(pool(&file).identity.unwrap().cluster, Some(id));
+}
+
+#[test]
+fn the_leader_of_another_cluster_gets_no_writes() {
+    let cluster = Cluster::start(|node, path| {
+        let (id, term) = if node.id == 2 && node.leads {
+            ("other", 9)
+        } else {
+            ("ours", 5)
+        };
+        (
+            only_primary(node, path).0,
+            json!({ "cluster_id": id, "term": term }),
+        )
+    });
+    let agent = cluster.agent(3, "system = 'raft'");
+    agent.wait_for_status("a leader", |status| status.pools[0].leader.is_some());
+    cluster.claims.store(0b101, SeqCst);
+    agent.wait_for_status("the refusal of the stranger", |status| {
+        let pool = &status.pools[0];
+        pool.servers[2].state == ServerState::Down
+            && pool.leader.as_ref() == Some(&pool.servers[0].name)
+    });
+}
+
+#[test]
+fn a_field_that_differs_on_each_node_is_no_identity() {
+    let cluster = Cluster::start(|node, path| {
+        let page = json!({ "cluster_id": node.id, "is_leader": node.leads });
+        (
+            if path == "/status" {
+                200
+            } else {
+                only_primary(node, path).0
+            },
+            page,
+        )
+    });
+    for path in ["", "/status"] {
+        let pool = init(&[&cluster.url(path)]);
+        assert_eq!(
+            (pool.servers.len(), pool.identity.unwrap().cluster),
+            (3, None)
+        );
+    }
+    // Without the key, the writes still follow an election.
+    let (mut agent, all) = (Agent::new(&[], ""), cluster.all.map(|it| it.to_string()));
+    agent.configure_pool(&format!("system = 'raft'\nserver = {all:?}"));
+    agent.spawn();
+    wait_for("the agent", || {
+        agent.output(&["state"]).status.success().then_some(())
+    });
+    for leader in [0, 1, 2, 0] {
+        cluster.claims.store(1 << leader, SeqCst);
+        agent.wait_for_status("the leader", |status| {
+            status.pools[0].leader.as_ref() == Some(&status.pools[0].servers[leader].name)
+        });
+    }
+    cluster.claims.store(0b111, SeqCst);
+    let error = Agent::new(&[], "").error(&["init", &cluster.url("")]);
+    assert!(error.contains("another cluster"), "{error}");
 }

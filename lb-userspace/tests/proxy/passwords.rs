@@ -5,8 +5,9 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use crate::agent::Agent;
+use crate::agent::{Agent, leader_and_agent};
 use crate::init::redis;
+use crate::server::Port;
 use crate::wait_for;
 
 const PASSWORD: &str = "hunter22";
@@ -117,6 +118,24 @@ fn a_server_without_tls_is_refused_if_tls_was_asked_for() {
 }
 
 #[test]
+fn the_password_of_a_url_does_not_stay_in_the_command_line() {
+    let (server, mut agent) = (primary_of(&[]), Agent::new(&[], ""));
+    agent.url = Some(format!("redis://lb:{PASSWORD}@{}", server.address));
+    agent.arguments = vec![format!("--listen-port={}", agent.address().port())];
+    agent.run();
+    assert!(server.has(PASSWORD));
+    let expected = format!(
+        "\0run\0redis://lb:xxxxxxxx@{}\0--listen-port=",
+        server.address
+    );
+    assert!(
+        agent.command_line().contains(&expected),
+        "{}",
+        agent.command_line()
+    );
+}
+
+#[test]
 fn postgresql_gets_no_plain_password_with_a_new_file() {
     let (server, mut agent) = (plain_postgresql(), Agent::new(&[], ""));
     let url = format!("postgresql://lb:{PASSWORD}@{}", server.address);
@@ -130,22 +149,74 @@ fn postgresql_gets_no_plain_password_with_a_new_file() {
 }
 
 #[test]
-fn a_plain_password_causes_a_warning_unless_the_file_allows_it() {
-    for (key, warns) in [("", true), ("login.allow_cleartext = true", false)] {
+fn postgresql_only_gets_a_plain_password_if_the_file_allows_it() {
+    for (key, result, is_sent) in [
+        ("", "allow_cleartext = true", false),
+        ("login.allow_cleartext = true", "password rejected", true),
+    ] {
         let (server, mut agent) = (plain_postgresql(), Agent::new(&[], ""));
         agent.configure_pool(&format!(
             "system = 'postgresql'\nserver = '{}'\nlogin.password = '{PASSWORD}'\n{key}",
             server.address
         ));
         agent.spawn();
-        let status = wait_for_text_in_status(&agent, "password rejected");
-        assert!(server.has(PASSWORD));
-        assert_eq!(status.contains("sent in plain text"), warns, "{status}");
-        wait_for("the log", || {
-            let mut lines = agent.log().lines().map(str::to_owned).collect::<Vec<_>>();
-            lines.retain(|line| line.contains("WARN") && line.contains("sent in plain text"));
-            (lines.is_empty() != warns).then_some(())
-        });
+        wait_for_text_in_status(&agent, result);
+        assert_eq!(server.has(PASSWORD), is_sent);
+    }
+}
+
+#[test]
+fn a_restart_fails_its_check_only_if_a_server_asks_for_a_plain_password() {
+    let (_server, agent) = leader_and_agent();
+    let (plain, pid) = (plain_postgresql(), agent.pid().to_string());
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let closed = Port::new();
+    let port = plain.address.port();
+    for (system, host, port, is_allowed, passes) in [
+        ("postgresql", "127.0.0.1", port, false, false),
+        ("postgresql", "localhost", port, false, false),
+        // Only the question for the sessions has the login.
+        ("patroni", "127.0.0.1", port, false, false),
+        (
+            "postgresql",
+            "127.0.0.1",
+            silent.local_addr().unwrap().port(),
+            false,
+            true,
+        ),
+        (
+            "postgresql",
+            "127.0.0.1",
+            closed.address.port(),
+            false,
+            true,
+        ),
+        ("postgresql", "127.0.0.1", port, true, true),
+    ] {
+        let server = format!("{host}:{port}");
+        let (check_port, key) = match system {
+            "patroni" => (closed.address.port(), "sessions.login"),
+            _ => (port, "login"),
+        };
+        agent.configure_pool(&format!(
+            "system = '{system}'
+            server = '{server}'
+            check.port = {check_port}
+            {key} = {{ password = '{PASSWORD}', allow_cleartext = {is_allowed} }}"
+        ));
+        let output = agent.output(&["check", "--restart", &pid]);
+        assert_eq!(
+            output.status.success(),
+            passes,
+            "{system}, {server}: {output:?}"
+        );
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(
+            error.contains(&format!("add allow_cleartext = true to `{key}`")),
+            !passes,
+            "{error}"
+        );
+        assert_eq!(plain.has(PASSWORD), is_allowed);
     }
 }
 

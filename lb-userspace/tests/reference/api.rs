@@ -154,7 +154,7 @@ impl Page {
             );
             let mut kind = self.json_type(&field.ty, used);
             let mut meaning = description(&field.attrs);
-            // In a response, a default is only for the answers of earlier releases.
+            // In a response, a default is only for the answers of the last release.
             if options.contains("skip_serializing_if") || is_request && options.contains("default")
             {
                 kind = format!("{}, optional", kind.trim_end_matches(" or null"));

@@ -24,6 +24,8 @@ struct Row {
     _needs_http: bool,
     #[serde(default, rename = "minor")]
     _minor: Vec<String>,
+    #[serde(default, rename = "access")]
+    _access: Vec<String>,
     replacement: Option<String>,
     #[serde(default)]
     remark: String,

@@ -65,14 +65,14 @@ pub fn services() -> String {
                 time(service.queue_timeout)
             }),
             time(any.queue_timeout),
-            time(any.idle_timeout),
+            time(any.min_idle_timeout),
         ]
     });
     let headings = [
         "`system`",
         "`queue_timeout` of the route `leader`",
         "`queue_timeout` of the route `any`",
-        "`idle_timeout`",
+        "`min_idle_timeout`",
     ];
     table(headings, rows)
 }

@@ -91,8 +91,8 @@ impl FullTable {
         let node_ip = lab.node_address(Family::V4, 1);
         let node = FakeNode::start(lab.node(1), 1, node_ip, ReportedRole::leader(1))?;
         let mut configuration = Configuration::for_nodes(&lab);
-        // `program` may be an earlier release.
-        configuration.obeys_firewall = false;
+        // An earlier release may not know the key.
+        configuration.obeys_firewall = program.is_some();
         // If the half-open table is at most half full, no handshake is evicted.
         configuration.top = format!(
             "limits = {{ connections = {}, half_open = {} }}\n{top}",

@@ -117,7 +117,7 @@ impl Drop for Page {
 
 fn configuration(services: u16, interval: Duration) -> String {
     let interval = interval.as_millis();
-    let mut toml = format!("interface = \"{NIC}\"\n");
+    let mut toml = format!("interface = \"{NIC}\"\nfirewall = \"bypass\"\n");
     // Writing to a `String` cannot fail.
     for service in 0..services {
         let _ = writeln!(toml, "[pool.p{service}]\nserver = [");

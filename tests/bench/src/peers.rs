@@ -138,6 +138,9 @@ impl Way {
             // With native XDP on veth, partial checksums are treated as complete, and nothing
             // completes them.
             Self::Relay(Hook::Native) => spec.checksums_verified(),
+            Self::LbConnect => spec
+                .without_peer_program()
+                .agent_as_root("clients in another namespace would get the proxy"),
             _ => spec.without_peer_program(),
         }
     }
@@ -165,7 +168,12 @@ impl Way {
             Self::Relay(hook) => Running::Program(Box::new(Relay::start(lab, hook)?)),
             Self::Lb(hook) => {
                 let top = format!("interface = \"{NIC}\"\nhook = \"{}\"", hook.name());
-                lb(lab, self, settings, &format!("{top}\ncgroup = \"none\""))?
+                lb(
+                    lab,
+                    self,
+                    settings,
+                    &format!("{top}\ncgroup = \"none\"\nfirewall = \"bypass\""),
+                )?
             }
             Self::LbWithFirewall => {
                 firewall::deny_by_default(lab.balancer())?;

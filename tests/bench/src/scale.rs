@@ -249,7 +249,8 @@ fn wait_for_targets(balancer: &mut Balancer, services: u16, servers: u16) -> Res
 /// Returns a configuration with a single pool, so that the number of checks does not depend on the
 /// number of services. A server is DOWN after one refused connection.
 fn configuration(services: u16) -> String {
-    let mut toml = format!("interface = \"{NIC}\"\n[pool.all]\nserver = [\n");
+    let mut toml =
+        format!("interface = \"{NIC}\"\nfirewall = \"bypass\"\n[pool.all]\nserver = [\n");
     for index in 0..SERVERS {
         let server_address = SocketAddrV4::new(address::node(1), FIRST_PORT + index);
         toml += &format!("  {{ name = \"s{index}\", address = \"{server_address}\" }},\n");

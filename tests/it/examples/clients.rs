@@ -207,7 +207,7 @@ fn start_redis(lab: &Lab, id: usize) -> Result<Process> {
         redis.args(["--replicaof", &address::node(1).to_string(), "6379"]);
     }
     lab.node(id)
-        .spawn(redis, &lab.run_directory().join(format!("redis{id}.log")))
+        .spawn_server(redis, &lab.run_directory().join(format!("redis{id}.log")))
 }
 
 /// Failed operations of each client: their start in seconds since 1970, and the error.

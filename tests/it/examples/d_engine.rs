@@ -52,7 +52,7 @@ fn check_failover(arguments: &[&str], ports: (u16, u16)) {
             .arg(id)
             .arg(lab.data_directory().join(id));
         node.env("PATH", format!("{PROGRAMS}:/usr/bin:/bin"));
-        host.spawn(node, &lab.run_directory().join(format!("n{id}.log")))
+        host.spawn_server(node, &lab.run_directory().join(format!("n{id}.log")))
             .unwrap()
     });
     let written = host.enter(|| write_and_read(ports, "blue"));

@@ -64,7 +64,7 @@ impl Comparison {
         let mut haproxy = Command::new("haproxy");
         haproxy.args(["-db", "-f"]).arg(&own_file);
         let log = lab.run_directory().join("haproxy.log");
-        let haproxy = lab.balancer().spawn(haproxy, &log).unwrap();
+        let haproxy = lab.balancer().spawn_server(haproxy, &log).unwrap();
         let vip = address::VIP.to_string();
         let mut import = Command::new(binaries::find("lb").unwrap());
         import.arg("import").arg(&haproxy_file);

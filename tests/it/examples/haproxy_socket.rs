@@ -105,7 +105,9 @@ fn the_socket_answers_and_acts_like_that_of_haproxy() {
     let mut lb = Command::new(lb);
     lb.args(["run", "own.toml", "--run-dir", "run"])
         .current_dir(directory);
-    let _haproxy = host.spawn(haproxy, &directory.join("haproxy.log")).unwrap();
+    let _haproxy = host
+        .spawn_server(haproxy, &directory.join("haproxy.log"))
+        .unwrap();
     let lb = host.spawn(lb, &directory.join("own.log")).unwrap();
     let have_started = || {
         sockets

@@ -414,6 +414,7 @@ fn serve(stream: TcpStream, id: usize, cluster: &SharedCluster) -> io::Result<()
                 let text = format!("# Replication\r\nrole:{role}\r\nconnected_slaves:0\r\n");
                 format!("${}\r\n{text}\r\n", text.len())
             }
+            ["INFO", _] => "$0\r\n\r\n".to_owned(),
             ["QUIT"] => "+OK\r\n".to_owned(),
             [_, path, _] if path.starts_with('/') => {
                 let has_role = match path {
@@ -481,7 +482,9 @@ impl<'a> Comparison<'a> {
         fs::write(&path, &configuration).unwrap();
         let [own_path, log] = ["own", "log"].map(|extension| path.with_extension(extension));
         fs::write(&own_path, program.on_own_address(&configuration)).unwrap();
-        let other = lab.balancer().spawn(program.command(&own_path), &log);
+        let other = lab
+            .balancer()
+            .spawn_server(program.command(&own_path), &log);
         let other = other.unwrap();
         let mut import = Command::new(binaries::find("lb").unwrap());
         import.arg("import").arg(&path);
@@ -647,10 +650,13 @@ fn compare(program: Program, files: &[File]) {
         // Leave time for an unexpected reset to arrive.
         pause(Duration::from_millis(300));
         let answers: Vec<io::Result<usize>> = sessions.iter().map(ask).collect();
+        // Unlike HAProxy, `lb` always resets the writers of a replaced leader, whose writes would be lost.
+        let ends = [
+            file.ends_sessions,
+            file.ends_sessions || file.name == "redis",
+        ];
         assert!(
-            answers
-                .iter()
-                .all(|answer| answer.is_err() == file.ends_sessions),
+            answers.iter().map(Result::is_err).eq(ends),
             "{}: {answers:?}\n{}",
             file.name,
             comparison.balancer.output()

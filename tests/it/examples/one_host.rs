@@ -30,7 +30,7 @@ fn start_node(lab: &Lab, id: usize) -> Result<Process> {
     command.arg(lab.data_directory().join(format!("n{id}")));
     command.env("PATH", binaries::search_path()?);
     let log = lab.run_directory().join(format!("n{id}.log"));
-    lab.balancer().spawn(command, &log)
+    lab.balancer().spawn_server(command, &log)
 }
 
 /// Writes a value and returns the node that has processed the write.

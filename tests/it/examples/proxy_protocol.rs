@@ -25,7 +25,7 @@ fn check_server(start: impl Fn(&Lab) -> Command, check: &str, protocol: &impl Pr
     ] {
         let lab = scenarios::lab(hook, 2);
         let log = lab.run_directory().join("server.log");
-        let server: Process = lab.node(1).spawn(start(&lab), &log).unwrap();
+        let server: Process = lab.node(1).spawn_server(start(&lab), &log).unwrap();
         let address = SocketAddr::new(family.node(1), PORT);
         let listens = || wait_until(4 * WAIT_TIMEOUT, || TcpStream::connect(address).is_ok());
         assert!(lab.node(1).enter(listens), "{}", server.output());

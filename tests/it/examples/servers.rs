@@ -99,7 +99,7 @@ impl Servers {
         command.env("PATH", binaries::search_path()?);
         command.envs(environment.iter().copied());
         let log = lab.run_directory().join(format!("n{id}.log"));
-        self.running[id - 1] = Some(node.spawn(command, &log)?);
+        self.running[id - 1] = Some(node.spawn_server(command, &log)?);
         Ok(())
     }
 

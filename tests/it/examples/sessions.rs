@@ -1,7 +1,8 @@
 //! Drains ask real servers which sessions are idle, and close no other one.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::thread;
 
@@ -256,7 +257,7 @@ fn a_drain_only_closes_the_idle_sessions_of_valkey() {
         .current_dir(lab.data_directory());
     let _valkey = lab
         .node(1)
-        .spawn(valkey, &lab.run_directory().join("n1.log"))
+        .spawn_server(valkey, &lab.run_directory().join("n1.log"))
         .unwrap();
     let mut balancer =
         Balancer::with_configuration(&lab, &configuration("redis", "", "nat")).unwrap();
@@ -293,7 +294,40 @@ fn a_drain_only_closes_the_idle_sessions_of_valkey() {
     // Its drain has ended, so no deadline resets the subscriber.
     assert!(!balancer.lb(&["status"]).unwrap().contains("subscription"));
     listening.ask("QUIT").unwrap();
+    // Until its client closes it, too, the next drain would wait for this connection.
+    drop(listening);
     assert!(steady.join().unwrap());
+    // A pause with a command drains, and does not wait for workers that block.
+    balancer.lb(&["resume", "write"]).unwrap();
+    let (mut writer, mut subscriber) = (open("SET k 1"), open("SUBSCRIBE c"));
+    let mut worker = lab
+        .client()
+        .enter(|| TcpStream::connect(service()))
+        .unwrap();
+    worker.write_all(b"BRPOP jobs 0\r\n").unwrap();
+    let is_blocked = || {
+        writer
+            .ask("INFO clients")
+            .unwrap()
+            .concat()
+            .contains("blocked_clients:1")
+    };
+    assert!(wait_until(WAIT_TIMEOUT, is_blocked));
+    let mut pause = Command::new(binaries::find("lb").unwrap());
+    pause.args([
+        "pause",
+        "write",
+        "--timeout=2m",
+        "--settle=0s",
+        "--",
+        "true",
+    ]);
+    let output = pause.env("LB_SOCKET", balancer.socket()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(writer.ask("SET k 2").is_err());
+    worker.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    assert_eq!(worker.read(&mut [0]).unwrap(), 0);
+    subscriber.ask("QUIT").unwrap();
 }
 
 mod extended {

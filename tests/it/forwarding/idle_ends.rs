@@ -155,7 +155,6 @@ impl EchoService {
         configuration.servers = vec![ServerEntry::new("n1", SocketAddr::new(address, API_PORT))];
         configuration.read_route = "any";
         configuration.read_service = format!("mode = \"{mode}\"");
-        configuration.obeys_firewall = program.is_none();
         let mut balancer = Balancer::with_configuration(lab, &configuration.to_toml()).unwrap();
         balancer.set_program(program);
         balancer.start_process().unwrap();

@@ -1,11 +1,13 @@
 //! Tests the mode `ipip`: the servers are behind a tunnel, have the VIP, and answer clients
 //! directly.
 
-use std::net::SocketAddr;
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpStream};
 
 use lb_tests::balancer::{Hook, READ_SERVICE};
 use lb_tests::fake::{Server, echo};
 use lb_tests::lab::address::Family;
+use lb_tests::lab::firewall;
 use lb_tests::traffic::bulk;
 use lb_tests::wait::wait_until;
 
@@ -52,4 +54,10 @@ fn check_connection(hook: Hook, family: Family, what: &str) {
     let service = stats.service(READ_SERVICE);
     assert_eq!((service.connections, service.refused), (1, 0), "{what}");
     site.wait_until_all_closed();
+
+    let ban = "table inet ban { chain input { type filter hook input priority -1; \
+               tcp flags syn reject with tcp reset; }; }";
+    firewall::load(site.lab.balancer(), ban).unwrap();
+    let refused = site.client().enter(|| TcpStream::connect(vip)).unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "{what}");
 }

@@ -1,7 +1,8 @@
-//! With `firewall = "obey"`, the proxy serves the connections that the kernel path cannot take.
+//! Unless the firewall is bypassed, the proxy serves the connections that the kernel path cannot take.
 
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, SocketAddrV4, TcpListener, TcpStream};
+use std::time::Duration;
 
 use lb_tests::balancer::{Balancer, Hook, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
@@ -78,7 +79,7 @@ fn check_forwarded_port(hook: Hook, family: Family, what: &str) {
 #[test]
 fn local_clients_that_are_meant_for_the_proxy_cause_no_message() {
     privileged!();
-    let site = Site::start(|it| it.write_service = "local_clients = \"proxy\"".to_owned());
+    let site = Site::start(|it| it.read_service = "local_clients = \"connect\"".to_owned());
     for service in [address::WRITE, address::READ] {
         connect(site.lab.balancer(), service.into()).unwrap();
     }
@@ -106,10 +107,7 @@ fn other_interfaces_and_this_host_are_served_unless_the_file_excludes_them() {
     );
     let results = || [&client, &host].map(|from| connect(from, address::WRITE.into()).err());
     assert_eq!(results(), [None, None]);
-    expect_status(
-        &site,
-        "1 from an interface without the kernel program; 1 from this host",
-    );
+    expect_status(&site, ": 1 from an interface without the kernel program.");
     let trace = site.balancer.trace("172.19.0.2", WRITE_SERVICE).unwrap();
     assert_eq!(trace.outcome, "served");
 
@@ -264,7 +262,7 @@ fn connect_by(site: &Site, is_proxied: bool) -> Echo {
 }
 
 #[test]
-fn no_connection_bypasses_an_ipsec_policy_without_a_warning() {
+fn an_ipsec_policy_selects_the_proxy() {
     privileged!(Xfrm);
     let mut site = Site::builder()
         .hook(Hook::Tc)
@@ -295,7 +293,95 @@ fn no_connection_bypasses_an_ipsec_policy_without_a_warning() {
     site.configuration.write_service = "proxy_fallback = false".to_owned();
     site.balancer.write(&site.configuration).unwrap();
     site.balancer.reload().unwrap();
-    expect_status(&site, "bypass an IPsec policy of this host");
+    expect_status(&site, "bypass an optional IPsec policy of this host");
+}
+
+#[test]
+fn with_a_list_of_interfaces_the_proxy_for_ipsec_serves_only_them() {
+    privileged!(Xfrm);
+    let builder = Site::builder().spec(spec_for(Hook::Tc).clients(2));
+    let mut site = builder.hook(Hook::Tc).with_descriptor_store().start();
+    let (host, stranger) = (site.lab.balancer().clone(), site.lab.clients()[1].clone());
+    let peer = format!("peer eth7 netns {}", stranger.name());
+    ip(&host, &format!("link add late up type veth {peer}"));
+    ip(&host, "address add 172.19.0.1/16 dev late");
+    ip(&stranger, "address add 172.19.0.2/16 dev eth7");
+    ip(&stranger, "link set eth7 up");
+    ip(
+        &stranger,
+        &format!("route add {} via 172.19.0.1", address::VIP),
+    );
+    let server = site.lab.node_address(Family::V4, 1);
+    let policy = format!("dst {server} proto 6 dir out tmpl proto esp level use");
+    ip(&host, &format!("xfrm policy add {policy}"));
+
+    let stranger_connects = || {
+        let (to, limit) = (address::WRITE.into(), Duration::from_millis(500));
+        stranger
+            .enter(|| TcpStream::connect_timeout(&to, limit))
+            .is_ok()
+    };
+    let mut proxied = connect_by(&site, true);
+    site.wait_for_proxied(1);
+    assert!(!stranger_connects());
+
+    assert!(site.balancer.terminate().unwrap().success());
+    site.balancer.start_process().unwrap();
+    let _second = connect_by(&site, true);
+    proxied.ping().unwrap();
+    site.wait_for_proxied(2);
+    assert!(!stranger_connects());
+}
+
+#[test]
+fn a_service_without_the_proxy_refuses_the_connections_that_a_policy_covers() {
+    privileged!(Xfrm);
+    let site = Site::start(|it| it.write_service = "proxy_fallback = false".to_owned());
+    let mut plain = site.connect().unwrap();
+    let (host, port) = (site.lab.balancer(), address::WRITE.port());
+    let connect = |to: SocketAddrV4| connect(site.client(), to.into());
+    for selector in [
+        format!("dst {} proto 6 sport {port}", address::client(1)),
+        format!("proto 6 sport {port}"),
+    ] {
+        ip(
+            host,
+            &format!("xfrm policy add {selector} dir out tmpl proto esp"),
+        );
+        assert!(wait_until(WAIT_TIMEOUT, || connect(address::WRITE).is_err()));
+        expect_status(&site, "that an IPsec policy of this host covers");
+        connect(address::READ).unwrap();
+        ip(host, "xfrm policy flush");
+        assert!(wait_until(WAIT_TIMEOUT, || connect(address::WRITE).is_ok()));
+    }
+    assert_eq!(plain.ping(), Err(Failure::Reset));
+}
+
+#[test]
+fn a_mark_that_is_not_understood_selects_the_proxy_while_it_would_change_the_route() {
+    privileged!();
+    let mut site = Site::builder().hook(Hook::Tc).start();
+    let host = site.lab.balancer().clone();
+    let rules = "table ip own {
+        set far { type ipv4_addr; }
+        chain out { type route hook output priority 0; ip daddr @far meta mark set 7; }
+    }";
+    firewall::load(&host, rules).unwrap();
+    ip(&host, "rule add fwmark 7 table 100");
+    ip(&host, "route add unreachable 192.0.2.0/24 table 100");
+    site.restart();
+    let has_note = || site.lb_output(&["status"]).contains("table ip own");
+    assert!(wait_until(WAIT_TIMEOUT, has_note));
+    let mut in_kernel = connect_by(&site, false);
+
+    ip(&host, "route add unreachable default table 100");
+    let _proxied = connect_by(&site, true);
+    site.wait_for_proxied(1);
+    expect_status(&site, "a route for marked packets");
+    in_kernel.ping().unwrap();
+
+    ip(&host, "rule del fwmark 7 table 100");
+    connect_by(&site, false);
 }
 
 #[test]
@@ -361,7 +447,7 @@ fn a_client_may_use_one_source_port_for_a_forwarded_port_and_the_real_one() {
         .unwrap();
     let open = |port| {
         site.client()
-            .enter(|| std::net::TcpStream::connect((service.ip(), port)).unwrap())
+            .enter(|| TcpStream::connect((service.ip(), port)).unwrap())
     };
     let _both = [OTHER_PORT, service.port()].map(open);
     site.wait_for_proxied(2);

@@ -1,4 +1,4 @@
-//! `firewall = "obey"`: to the host, a service is like a listening socket.
+//! Unless the file has `firewall = "bypass"`, to the host, a service is like a listening socket.
 
 use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
@@ -123,7 +123,7 @@ fn the_default_policy_and_the_reverse_path_filter_apply() {
 }
 
 #[test]
-fn a_file_without_the_key_bypasses_the_firewall_with_a_warning_until_it_is_changed() {
+fn the_firewall_can_be_bypassed_and_a_change_of_that_keeps_connections() {
     privileged!();
     let mut site = Site::builder()
         .spec(Spec::for_test(1))
@@ -139,14 +139,10 @@ fn a_file_without_the_key_bypasses_the_firewall_with_a_warning_until_it_is_chang
         .args(["check", "--host"])
         .arg(site.balancer.configuration());
     let checked = String::from_utf8(host.enter(|| check.output()).unwrap().stderr).unwrap();
-    for warning in ["connections through lb bypass it", "its clients go to lb"] {
-        wait_for_text(&site, warning);
-        assert!(wait_until(WAIT_TIMEOUT, || site
-            .balancer
-            .output()
-            .contains(warning)));
-        assert!(checked.contains(warning), "{checked}");
-    }
+    let warning = "its clients go to lb";
+    wait_for_text(&site, warning);
+    site.balancer.expect_log(warning);
+    assert!(checked.contains(warning), "{checked}");
     drop(other);
 
     for obeys in [true, false] {
@@ -157,6 +153,79 @@ fn a_file_without_the_key_bypasses_the_firewall_with_a_warning_until_it_is_chang
         assert_eq!(site.connect().err(), obeys.then_some(Failure::Refused));
         session.ping().unwrap();
     }
+}
+
+#[test]
+fn the_log_and_the_status_name_both_fixes_for_clients_that_the_host_does_not_accept() {
+    privileged!();
+    let mut site = Site::builder().spec(Spec::for_test(1)).start();
+    site.configuration.top = "vips = \"external\"".to_owned();
+    site.balancer.write(&site.configuration).unwrap();
+    site.restart();
+    let (host, any_port) = (site.lab.balancer(), (Family::V4.unspecified(), 0).into());
+    let expect_once = |cause: &str, fix: &str| {
+        let is_logged = || {
+            try_briefly(&site, any_port);
+            site.balancer.output().contains(cause)
+        };
+        assert!(
+            wait_until(WAIT_TIMEOUT, is_logged),
+            "{}",
+            site.balancer.output()
+        );
+        for text in [site.balancer.output(), site.lb_output(&["status"])] {
+            let text = Vec::from_iter(text.split_whitespace()).join(" ");
+            let (_, advice) = text.split_once(cause).expect(&text);
+            assert!(
+                advice.contains(fix) && advice.contains("`firewall = \"bypass\"`"),
+                "{text}"
+            );
+            assert!(!advice.contains(cause), "{text}");
+        }
+    };
+    ip(
+        host,
+        &format!("address flush dev {NIC} to {}", address::VIP),
+    );
+    let router = address::BALANCER;
+    ip(
+        site.client(),
+        &format!("route add {} via {router}", address::VIP),
+    );
+    expect_once("no address of its interfaces", "add the address");
+
+    ban(&site, "tcp flags syn drop");
+    ip(host, &format!("address add {} dev {NIC}", address::VIP));
+    expect_once("has blocked a connection", "allow TCP port");
+}
+
+#[test]
+fn a_start_that_finds_its_port_taken_leaves_the_running_data_path_as_it_was() {
+    privileged!();
+    let mut site = Site::start(|configuration| configuration.obeys_firewall = false);
+    let mut session = site.connect().unwrap();
+    let bind = || TcpListener::bind(("0.0.0.0", address::WRITE.port()));
+    let _other = site.lab.balancer().enter(bind).unwrap();
+    site.balancer.kill().unwrap();
+    std::fs::remove_file(site.lab.run_directory().join("last-valid.toml")).unwrap();
+    site.configuration.obeys_firewall = true;
+    site.balancer.write(&site.configuration).unwrap();
+
+    site.balancer.start_process().unwrap();
+    assert!(wait_until(WAIT_TIMEOUT, || site
+        .balancer
+        .exit_status()
+        .is_some()));
+    assert!(!site.balancer.take_exit_status().unwrap().success());
+    for text in [
+        "another program has this port",
+        "firewall = \"bypass\"",
+        "writes stop after 60 s",
+    ] {
+        site.balancer.expect_log(text);
+    }
+    session.ping().unwrap();
+    site.connect().unwrap().ping().unwrap();
 }
 
 #[test]

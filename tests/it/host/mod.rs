@@ -22,5 +22,6 @@ mod settings;
 mod shared_source;
 mod sharing;
 mod starts;
+mod vip_conflicts;
 mod vips;
 mod wildcards;

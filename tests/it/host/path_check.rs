@@ -132,7 +132,7 @@ mod variants {
         assert!(!is_ready(&site));
         assert!(
             site.lb_output(&["status"])
-                .contains("the proxy only steps in with")
+                .contains("the proxy does not step in with")
         );
 
         site.configuration.top += "\npath_check = false";
@@ -151,6 +151,7 @@ mod variants {
                 vip_as_source(Family::V4),
                 cgroup.path()
             );
+            configuration.write_service = "local_clients = \"connect\"".to_owned();
         });
         site.wait_for_packets("probe", 3);
         // Clients send timestamps, and probes do not.
@@ -172,7 +173,8 @@ mod variants {
         assert!(!site.balancer.output().contains(BROKEN));
 
         let connect_locally = || cgroup.enter(|| TcpStream::connect(Family::V4.write()));
-        assert!(wait_until(WAIT_TIMEOUT, || {
+        // After the series without an answer, the next one can be a minute away.
+        assert!(wait_until(WAIT_TIMEOUT + Duration::from_mins(1), || {
             site.lab.balancer().enter(connect_locally).unwrap();
             site.balancer.output().contains(BROKEN)
         }));

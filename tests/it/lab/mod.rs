@@ -355,3 +355,25 @@ fn the_peer_program_is_attached_if_needed() {
     assert!(has_program(Spec::for_test(1)));
     assert!(!has_program(Spec::for_test(1).without_peer_program()));
 }
+
+#[test]
+fn a_wait_ends_with_the_log_of_a_server_that_has_failed() {
+    privileged!();
+    let lab = Lab::new(&Spec::for_test(1)).unwrap();
+    let start = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script]);
+        let log = lab.run_directory().join("server.log");
+        lab.node(1).spawn_server(shell, &log).unwrap()
+    };
+    let _stopped = [start("exit 0"), start("kill -KILL $$")];
+    assert!(!wait_until(Duration::from_millis(300), || false));
+
+    let _failed = start("echo no library; exit 1");
+    let panic = std::panic::catch_unwind(|| wait_until(WAIT_TIMEOUT, || false)).unwrap_err();
+    let message = panic.downcast::<String>().unwrap();
+    assert!(
+        message.contains("code 1") && message.contains("no library"),
+        "{message}"
+    );
+}

@@ -1,5 +1,6 @@
 //! Which server gets the writes, and what happens when it is killed, stopped or disconnected.
 
+mod absent_agent;
 mod bad_timing;
 mod blocked;
 mod endurance;

@@ -34,7 +34,7 @@ fn read_from_deposed_leader(spec: &Spec, top: String) -> io::Result<usize> {
     });
     let configuration = Configuration {
         top,
-        write_service: format!("server_port = {PORT}"),
+        write_service: format!("server_port = {PORT}\nlocal_clients = \"connect\""),
         ..patient_configuration(&lab, Family::V4)
     };
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();

@@ -3,4 +3,5 @@
 mod endurance;
 mod exhaustion;
 mod rejections;
+mod shortage;
 mod syn_flood;

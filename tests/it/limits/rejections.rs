@@ -333,6 +333,12 @@ fn the_longest_matching_prefix_decides(path: DataPath) {
                 assert_eq!(connected, is_allowed, "{keys}");
             }
             assert_eq!(denied(), before + 1, "{keys}");
+            let message = format!(
+                "have refused the client {}.",
+                if allowed[0] { second } else { first }
+            );
+            let is_named = || site.balancer.lb(&["status"]).unwrap().contains(&message);
+            assert!(wait_until(WAIT_TIMEOUT, is_named), "{keys}");
         }
     }
 }

@@ -15,7 +15,7 @@ use lb_tests::traffic::connections::request_node_id;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
-use super::{site, site_as_root};
+use super::site;
 use crate::fixture::WAIT_TIMEOUT;
 
 /// Number of clients that connect continuously.
@@ -34,7 +34,7 @@ const LOAD_TIME: Duration = Duration::from_millis(300);
 #[test]
 fn no_connection_to_the_old_leader_survives_a_leader_change_under_load() {
     privileged!(LocalClients);
-    let mut site = site_as_root(Family::V4, "");
+    let mut site = site(Family::V4, "");
     let client = site.lab.client().clone();
     let is_running = AtomicBool::new(true);
     let connect = || {

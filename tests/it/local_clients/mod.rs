@@ -2,6 +2,7 @@
 //! The tests use real sockets in a cgroup of their own and in two network namespaces, mostly
 //! without any program on a NIC.
 
+mod containers;
 mod load;
 mod resets;
 mod retries;
@@ -10,7 +11,7 @@ mod waiting;
 
 use std::fs;
 use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::time::Instant;
 
@@ -28,15 +29,16 @@ use rustix::net::{self, Protocol, SocketFlags, SocketType, ipproto};
 
 use crate::fixture::{Site, WAIT_TIMEOUT, ip, patient_configuration};
 
-/// Starts `lb` without a NIC, and two fake nodes.
+/// Starts `lb` without a NIC, and two fake nodes. The agent can list and reset the connections of
+/// containers, so they connect directly.
 fn site(family: Family, service_settings: &str) -> Site {
-    site_in_lab(Spec::for_test(2), family, service_settings)
-}
-
-/// Starts an agent that can list and reset the connections of containers.
-fn site_as_root(family: Family, service_settings: &str) -> Site {
     let spec = Spec::for_test(2).agent_as_root("other namespaces need CAP_SYS_ADMIN");
     site_in_lab(spec, family, service_settings)
+}
+
+/// Like [`site`], with the privileges of `lb.service`.
+fn site_as_service(family: Family, service_settings: &str) -> Site {
+    site_in_lab(Spec::for_test(2), family, service_settings)
 }
 
 fn site_in_lab(spec: Spec, family: Family, service_settings: &str) -> Site {
@@ -165,6 +167,17 @@ fn source_hash_selects_the_server_by_the_address_of_the_host() {
     );
 }
 
+/// The static pod for the API servers runs beside one of them.
+#[test]
+fn without_an_interface_another_program_may_have_the_port_of_a_service() {
+    privileged!(LocalClients);
+    let lab = Lab::new(&Spec::for_test(1)).unwrap();
+    let bind = || TcpListener::bind(("0.0.0.0", WRITE.port()));
+    let _server = lab.balancer().enter(bind).unwrap();
+    let site = Site::builder().lab(lab).local_clients_only().start();
+    assert_eq!(site.lab.balancer().enter(|| request_node_id(WRITE)), Ok(1));
+}
+
 #[test]
 fn an_ipv6_socket_can_connect_to_an_ipv4_service() {
     privileged!(LocalClients);
@@ -181,7 +194,7 @@ fn an_ipv6_socket_can_connect_to_an_ipv4_service() {
 fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
     privileged!(LocalClients);
     for family in Family::BOTH {
-        let mut site = site_as_root(family, "");
+        let mut site = site(family, "");
         let sessions = site.sessions(family.write());
         let readers = site.sessions(family.read());
         // There are two writers and two readers. Wait until `lb` has looked up all four sockets, so
@@ -204,23 +217,9 @@ fn idle_clients_of_a_deposed_leader_are_reset_in_every_namespace() {
 }
 
 #[test]
-fn the_service_resets_idle_clients_in_its_own_namespace() {
-    privileged!(LocalClients);
-    let site = site(Family::V4, "");
-    site.balancer
-        .expect_log("cannot reset the connections of containers");
-    let mut sessions = site.sessions(WRITE.into());
-    // The agent cannot reach this socket, which must not keep it from resetting the host's socket.
-    let _in_container = sessions.pop();
-    site.set_role(1, ReportedRole::replica(2));
-    site.set_role(2, ReportedRole::leader(2));
-    expect_reset(sessions);
-}
-
-#[test]
 fn an_operator_can_reset_a_single_connection() {
     privileged!(LocalClients);
-    let site = site_as_root(Family::V4, "");
+    let site = site(Family::V4, "");
     let mut sessions = site.sessions(WRITE.into());
     let reset_session = sessions.pop().unwrap();
     let client = reset_session.local_address().unwrap().to_string();
@@ -235,7 +234,7 @@ fn an_operator_can_reset_a_single_connection() {
 #[test]
 fn refused_connections_look_like_a_closed_port() {
     privileged!(LocalClients);
-    let mut site = site_as_root(Family::V4, "max_connections = 2");
+    let mut site = site(Family::V4, "max_connections = 2");
     let client = site.lab.client().clone();
     let sessions = site.sessions(WRITE.into());
     assert_eq!(
@@ -333,7 +332,7 @@ fn local_connections_are_in_the_connection_log() {
 #[test]
 fn the_next_agent_resets_connections_to_a_leader_that_was_deposed_without_an_agent() {
     privileged!(LocalClients);
-    let mut site = site_as_root(Family::V4, "");
+    let mut site = site(Family::V4, "");
     let sessions = site.sessions(WRITE.into());
     site.balancer.kill().unwrap();
     let answers = count_answers(site.lab.client(), WRITE, 100, 4);
@@ -357,7 +356,7 @@ fn the_next_agent_resets_connections_to_a_leader_that_was_deposed_without_an_age
 #[test]
 fn sockets_that_are_closed_after_a_restart_are_removed_from_the_tables() {
     privileged!(LocalClients);
-    let mut site = site_as_root(Family::V4, "");
+    let mut site = site(Family::V4, "");
     for has_cells in [true, false] {
         let sessions = site.sessions(WRITE.into());
         site.balancer.kill().unwrap();
@@ -397,7 +396,7 @@ fn a_program_that_an_older_release_did_not_have_is_attached() {
 #[test]
 fn sockets_without_a_free_cell_work_like_other_sockets() {
     privileged!(LocalClients);
-    let site = site_as_root(Family::V4, "");
+    let site = site(Family::V4, "");
     tables::fill_all_cells(&site.balancer.pins().unwrap());
     drop(site.sessions(WRITE.into()));
     assert!(wait_until(WAIT_TIMEOUT, || site.writer_connections() == 0));
@@ -416,7 +415,7 @@ fn sockets_without_a_free_cell_work_like_other_sockets() {
 #[test]
 fn sigterm_removes_the_cgroup_programs_and_resets_their_connections() {
     privileged!(LocalClients);
-    let mut site = site_as_root(Family::V4, "");
+    let mut site = site(Family::V4, "");
     let sessions = site.sessions(READ.into());
     assert!(site.balancer.pins().is_ok());
     site.balancer.terminate().unwrap();

@@ -1,5 +1,7 @@
 //! Tests `local_clients = "proxy"`: local clients connect to the proxy, which can try another server.
 
+use lb_tests::lab::ThreadCgroup;
+
 use super::waiting::{expect_answer, send_request};
 use super::*;
 use crate::queue::QUEUE;
@@ -10,7 +12,7 @@ const THROUGH_PROXY: &str = "local_clients = \"proxy\"";
 fn a_client_of_a_leader_without_power_reaches_the_next_leader() {
     privileged!(LocalClients);
     for family in Family::BOTH {
-        let mut site = site(family, &format!("{THROUGH_PROXY}\n{QUEUE}"));
+        let mut site = site_as_service(family, &format!("{THROUGH_PROXY}\n{QUEUE}"));
         site.wait_for_queue();
         ip(site.lab.switch(), "link set n1 down");
         let clients = site.namespaces();
@@ -21,6 +23,16 @@ fn a_client_of_a_leader_without_power_reaches_the_next_leader() {
             assert_eq!(client.peer_address().unwrap(), family.write());
         }
     }
+}
+
+#[test]
+fn with_an_interface_clients_use_the_proxy_by_default() {
+    privileged!(LocalClients);
+    let cgroup = ThreadCgroup::new().unwrap();
+    let mut site = Site::start(|it| it.top = format!("cgroup = {:?}", cgroup.path()));
+    let mut client = cgroup.enter(|| send_request(site.lab.balancer(), WRITE));
+    expect_answer(&mut client, 1);
+    site.wait_for_proxied(1);
 }
 
 #[test]

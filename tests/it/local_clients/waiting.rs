@@ -16,7 +16,7 @@ const WEB_PORT: u16 = 8404;
 
 /// Starts a site whose write service has a queue, and no server.
 fn site_without_leader(family: Family, service_settings: &str) -> Site {
-    let mut site = site(family, service_settings);
+    let mut site = site_as_service(family, service_settings);
     site.wait_for_queue();
     site.depose(2);
     site
@@ -146,7 +146,8 @@ fn local_and_remote_clients_wait_in_one_order_for_one_limit() {
     let cgroup = ThreadCgroup::new().unwrap();
     let mut site = Site::start(|configuration| {
         configuration.top = format!("cgroup = \"{}\"", cgroup.path());
-        configuration.write_service = format!("max_connections = 1\n{QUEUE}");
+        configuration.write_service =
+            format!("local_clients = \"connect\"\nmax_connections = 1\n{QUEUE}");
     });
     site.wait_for_queue();
     let mut first = site.connect().unwrap();

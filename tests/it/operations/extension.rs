@@ -8,6 +8,7 @@ use std::net::{SocketAddr, SocketAddrV4};
 use lb_tests::balancer::{Configuration, Hook, POOL, READ_SERVICE, WRITE_SERVICE};
 use lb_tests::cluster::API_PORT;
 use lb_tests::fake::{ReportedRole, Server, echo};
+use lb_tests::lab::Spec;
 use lb_tests::lab::address::{self, Family};
 use lb_tests::privileged;
 use lb_tests::traffic::connections::request_node_id;
@@ -138,7 +139,8 @@ fn a_reload_adds_features_and_room_and_no_client_notices() {
 #[test]
 fn local_clients_get_new_features_too() {
     privileged!(LocalClients);
-    let mut site = Site::builder().local_clients_only().start();
+    let spec = Spec::for_test(3).agent_as_root("other namespaces need CAP_SYS_ADMIN");
+    let mut site = Site::builder().spec(spec).local_clients_only().start();
     let mut idle = site.connect().unwrap();
     let reloaded = site.reload_with(|configuration| {
         configuration.write_service = "source = { connections = 1 }".to_owned();

@@ -261,6 +261,20 @@ mod variants {
     use super::*;
 
     #[test]
+    fn a_rebalance_that_can_close_nothing_fails_and_names_the_setting() {
+        privileged!();
+        let mut site = Site::start(|_| {});
+        site.lb_output(&["drain", &format!("{POOL}/n3")]);
+        site.wait_for_readers(&[2]);
+        let _pool: Vec<_> = (0..4).map(|_| site.open_read().unwrap()).collect();
+        site.lb_output(&["clear"]);
+        site.wait_for_readers(&[2, 3]);
+        site.lb_output(&["rebalance", READ_SERVICE, "--dry-run"]);
+        let error = site.balancer.lb(&["rebalance", READ_SERVICE]).unwrap_err();
+        assert!(format!("{error:#}").contains("`quiet_time`"), "{error:#}");
+    }
+
+    #[test]
     fn the_proxy_counts_the_silence_from_the_delivery_of_a_large_answer() {
         privileged!();
         let service = Service::start(Site::on(DataPath::Proxy), "4s");

@@ -2,23 +2,24 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{env, fs};
 
 use lb_bench::full_table::FullTable;
-use lb_tests::balancer::{Hook, READ_SERVICE};
+use lb_tests::balancer::Hook;
 use lb_tests::http::Connection;
 use lb_tests::lab::address;
 use lb_tests::lab::address::Family;
-use lb_tests::privileged;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
+use lb_tests::{binaries, privileged};
 
 use crate::fixture::WAIT_TIMEOUT;
 use crate::forwarding::idle_ends;
 use crate::pair::hosts::{HOSTS, Hosts, Session};
 
 /// The commit of the last release.
-pub const LAST: &str = "2ab8b39a";
+pub const LAST: &str = "da738ba5";
 /// The commit of release 0.1.0.
 pub const FIRST: &str = "27bc59c4";
 /// Number of copies of a real connection in the tables.
@@ -116,6 +117,19 @@ pub fn built_file(commit: &str, suffix: &str) -> Option<PathBuf> {
     None
 }
 
+/// Starts a group in which the first balancer runs `program`.
+fn start_with_one(program: PathBuf) -> Hosts {
+    let mut hosts = Hosts::start(Hook::Tc, Family::V4, "nat");
+    let old = &mut hosts.balancers[0];
+    old.terminate().unwrap();
+    // Up to 0.7.0, a file without the key bypasses the firewall.
+    let toml = fs::read_to_string(old.configuration()).unwrap();
+    fs::write(old.configuration(), format!("firewall = \"obey\"\n{toml}")).unwrap();
+    old.set_program(program);
+    old.start_process().unwrap();
+    hosts
+}
+
 mod upgrade {
     use super::*;
 
@@ -130,11 +144,7 @@ mod upgrade {
         let Some(released) = built_file(LAST, "") else {
             return;
         };
-        let mut hosts = Hosts::start(Hook::Tc, Family::V4, "nat");
-        let old = &mut hosts.balancers[0];
-        old.terminate().unwrap();
-        old.set_program(released);
-        old.start_process().unwrap();
+        let mut hosts = start_with_one(released);
         (0..HOSTS).for_each(|index| hosts.wait_until_connected(index));
 
         let mut sessions = Vec::new();
@@ -145,6 +155,42 @@ mod upgrade {
             hosts.move_vip(next);
             sessions.iter_mut().for_each(Session::assert_works);
         }
+
+        let status = hosts.balancers[1].lb(&["status"]).unwrap();
+        assert!(status.contains("runs lb 0.7.0, and this one"), "{status}");
+        assert!(!status.contains("different configuration"), "{status}");
+    }
+
+    /// A package installs the new command before it restarts the agent, and keepalived runs it.
+    #[test]
+    fn the_commands_work_with_the_agent_of_the_last_release() {
+        privileged!();
+        let Some(released) = built_file(LAST, "") else {
+            return;
+        };
+        let mut hosts = start_with_one(released);
+        (0..HOSTS).for_each(|index| hosts.wait_until_connected(index));
+        hosts.move_vip(0);
+        let mut sessions = hosts.open_to_each(hosts.lab.client());
+        hosts.wait_for_connections(&[1, 2], sessions.len());
+
+        let old = &hosts.balancers[0];
+        assert!(wait_until(WAIT_TIMEOUT, || old.lb(&["ready"]).is_ok()));
+        assert!(old.lb(&["ready", "no-such-service"]).is_err());
+        let status = old.lb(&["status"]).unwrap();
+        assert!(status.starts_with("lb 0.7.0 "), "{status}");
+        for command in ["stats", "flows", "events", "state"] {
+            old.lb(&[command]).unwrap();
+        }
+        let mut check = Command::new(binaries::find("lb").unwrap());
+        check.arg("check").arg("-f").arg(old.configuration());
+        let check = hosts.host(0).output(&mut check).unwrap();
+        assert!(check.status.success(), "{check:?}");
+
+        let handover = old.lb(&["handover"]).unwrap();
+        assert!(handover.contains("connections continue on"), "{handover}");
+        hosts.move_vip(1);
+        sessions.iter_mut().for_each(Session::assert_works);
     }
 }
 
@@ -184,6 +230,11 @@ mod old_upgrades {
         upgrade_from("3a2c6c33");
     }
 
+    #[test]
+    fn an_upgrade_from_2ab8b39a_loses_no_connection_and_refuses_none() {
+        upgrade_from("2ab8b39a");
+    }
+
     /// The flows of this release have no acknowledgment numbers, and its IPv6 table has no room for them.
     #[test]
     fn an_upgrade_from_the_first_release_can_reset_its_idle_connections() {
@@ -194,41 +245,16 @@ mod old_upgrades {
     }
 
     #[test]
-    fn a_peer_of_the_first_release_only_harms_its_own_replication() {
+    fn a_peer_that_is_too_old_is_named_with_its_upgrade() {
         privileged!();
-        let Some(released) = built_file(FIRST, "") else {
+        let Some(released) = built_file("2ab8b39a", "") else {
             return;
         };
-        let mut hosts = Hosts::start(Hook::Tc, Family::V4, "direct");
-        // The old release only knows one other balancer, and not the keys `delivery` and `firewall`.
-        let old = &mut hosts.balancers[0];
-        old.terminate().unwrap();
-        let toml = fs::read_to_string(old.configuration()).unwrap();
-        let third = format!(", \"{}\"]", Family::V4.nth_balancer(3));
-        let toml = toml
-            .replace(&third, "]")
-            .replace("firewall = \"obey\"", "")
-            .replace(", delivery = \"direct\"", "");
-        fs::write(old.configuration(), toml).unwrap();
-        old.set_program(released);
-        old.start_process().unwrap();
-        hosts.wait_for(1, "both peers", |status| {
-            status.peers.iter().all(|peer| peer.synced)
+        let mut hosts = start_with_one(released);
+        hosts.wait_for(1, "the message", |status| {
+            let mut problems = status.peers.iter().flat_map(|peer| &peer.problem);
+            problems.any(|it| it.contains("lb 0.6.0, which is too old"))
         });
-        hosts.wait_for(0, "the servers", |status| {
-            status.targets(READ_SERVICE).len() == HOSTS
-        });
-
-        // The old balancer's connections continue on a new one, even that to its own server.
-        hosts.move_vip(0);
-        let mut sessions = hosts.open_to_each(hosts.lab.client());
-        hosts.wait_for_connections(&[1], sessions.len());
-        hosts.move_vip(1);
-        sessions.iter_mut().for_each(Session::assert_works);
-        sessions.extend(hosts.open_to_each(hosts.lab.client()));
-        hosts.wait_for_connections(&[2], sessions.len());
-        hosts.move_vip(2);
-        sessions.iter_mut().for_each(Session::assert_works);
     }
 
     #[test]

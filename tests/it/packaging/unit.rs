@@ -159,6 +159,39 @@ fn detach_removes_the_data_path_only_if_no_agent_is_running() {
     assert!(again.status.success());
 }
 
+/// Stands for `systemctl` and `sleep`. Each `list-jobs` prints the next line of the file `lists`, in
+/// which `;` separates the jobs.
+const FAKE_SYSTEMD: &str = r#"sleep() { :; }
+systemctl() {
+    [ "$1" = list-jobs ] || { echo "$STATE"; return; }
+    echo "1 lb.service stop running;2 lb-datapath.service stop waiting;$(head -n 1 lists)" | tr ';' '\n'
+    sed -i 1d lists
+}"#;
+
+#[test]
+fn a_shutdown_also_waits_between_two_stop_jobs() {
+    let command = settings("ExecStop").next().unwrap();
+    let script = command.strip_prefix("-+sh -c ").unwrap().trim_matches('\'');
+    let script = script.replace("$$", "$").replace("%n", "lb.service");
+    let lists = "3 a.service stop waiting;4 b.service stop waiting;5 c.scope stop waiting
+        4 b.service stop waiting;5 c.scope stop waiting
+        4 b.service stop running;5 c.scope stop waiting
+        4 b.service stop running;5 c.scope stop waiting
+        5 c.scope stop waiting
+        5 c.scope stop running
+";
+    for (state, remaining_lists) in [("stopping", ""), ("running", lists)] {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("lists");
+        fs::write(&file, lists).unwrap();
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("{FAKE_SYSTEMD}\n{script}")]);
+        shell.env("STATE", state).current_dir(&directory);
+        assert!(shell.status().unwrap().success());
+        assert_eq!(fs::read_to_string(file).unwrap(), remaining_lists);
+    }
+}
+
 mod variants {
     use super::*;
 

@@ -131,6 +131,10 @@ fn an_agent_without_a_hook_replaces_the_data_path_of_the_previous_agent() {
     site.balancer.write(&site.configuration).unwrap();
     site.balancer.start_process().unwrap();
     site.wait_for_writer(Some(2));
+    // The proxy goes on until the agent knows that no rule of the host needs it.
+    site.wait_for_status("the kernel path", |status| {
+        status.services.iter().all(|service| service.mode == "nat")
+    });
     let _connection = open(&site);
     site.wait_for_proxied(0);
 }

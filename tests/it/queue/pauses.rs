@@ -186,6 +186,6 @@ fn pauses_and_overrides_can_be_undone_if_no_file_can_be_created(path: DataPath) 
         .unwrap();
     assert!(
         site.lb_output(&["events"])
-            .contains("a restart would undo it")
+            .contains("a restart may undo it")
     );
 }

@@ -297,7 +297,10 @@ fn a_local_client_gets_its_header_from_the_proxy() {
         let balancer = &mut setup.balancers[0];
         assert!(balancer.terminate().unwrap().success());
         let toml = fs::read_to_string(balancer.configuration()).unwrap();
-        let toml = format!("cgroup = {:?}\n{toml}", cgroup.path());
+        let toml = format!(
+            "cgroup = {:?}\n{toml}\nlocal_clients = \"connect\"",
+            cgroup.path()
+        );
         fs::write(balancer.configuration(), toml).unwrap();
         balancer.start_process().unwrap();
         setup.wait_for_targets(1);

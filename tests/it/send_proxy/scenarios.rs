@@ -68,6 +68,8 @@ impl Setup {
             toml += &format!(
                 "vips = \"external\"\npeers = {{ balancers = {addresses:?}, key_file = {key:?} }}\n"
             );
+            // Only the neighbours' tables move the VIP, and no host has it.
+            toml += "firewall = \"bypass\"\n";
             move_vip(&lab, lab.clients(), family, 0);
             move_vip(&lab, lab.nodes(), family, 0);
         }

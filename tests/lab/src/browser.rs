@@ -43,7 +43,13 @@ pub enum ColorScheme {
     Dark,
 }
 
-/// A browser with one page. The browser exits when this is dropped.
+/// A tab of a [`Browser`].
+#[derive(Debug)]
+pub struct Tab {
+    session: Option<String>,
+}
+
+/// A browser. Its methods apply to the selected tab. The browser exits when this is dropped.
 #[derive(Debug)]
 pub struct Browser {
     child: Child,
@@ -95,14 +101,29 @@ impl Browser {
             last_command_id: 0,
             errors: Vec::new(),
         };
-        let page = browser.call("Target.createTarget", json!({ "url": "about:blank" }))?;
-        let page = json!({ "targetId": page["targetId"], "flatten": true });
-        let response = browser.call("Target.attachToTarget", page)?;
-        browser.session = response["sessionId"].as_str().map(str::to_owned);
-        for domain in ["Page", "Runtime", "Log"] {
-            browser.call(&format!("{domain}.enable"), json!({}))?;
-        }
+        browser.add_tab()?;
         Ok(browser)
+    }
+
+    /// Opens an empty tab, and selects it. Returns the tab that was selected before.
+    pub fn add_tab(&mut self) -> Result<Tab> {
+        let session = self.session.take();
+        let page = self.call("Target.createTarget", json!({ "url": "about:blank" }))?;
+        let page = json!({ "targetId": page["targetId"], "flatten": true });
+        let response = self.call("Target.attachToTarget", page)?;
+        self.session = response["sessionId"].as_str().map(str::to_owned);
+        for domain in ["Page", "Runtime", "Log"] {
+            self.call(&format!("{domain}.enable"), json!({}))?;
+        }
+        Ok(Tab { session })
+    }
+
+    /// Closes the selected tab, and selects `next`.
+    pub fn close_tab(&mut self, next: Tab) -> Result<()> {
+        self.call("Page.close", json!({}))?;
+        self.session = next.session;
+        self.call("Page.bringToFront", json!({}))?;
+        Ok(())
     }
 
     /// Sets the size of the window in CSS pixels.
@@ -179,6 +200,12 @@ impl Browser {
             });
             self.call("Input.dispatchKeyEvent", event)?;
         }
+        Ok(())
+    }
+
+    /// Types text into the field that has the focus.
+    pub fn type_text(&mut self, text: &str) -> Result<()> {
+        self.call("Input.insertText", json!({ "text": text }))?;
         Ok(())
     }
 

@@ -25,5 +25,6 @@ pub mod http;
 pub mod kernel_features;
 pub mod lab;
 pub mod privilege;
+mod server_exits;
 pub mod traffic;
 pub mod wait;

@@ -26,10 +26,16 @@ pub fn interrupted() -> bool {
 
 /// Calls `poll` until it returns a value. Returns `None` after the timeout `time_limit`, or if
 /// interrupted.
+///
+/// # Panics
+/// A server of [`Namespace::spawn_server`](crate::lab::Namespace::spawn_server) has failed.
 pub fn wait_for<T>(time_limit: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
     wait_uninterrupted(time_limit, || match poll() {
         Some(found) => Some(Some(found)),
-        None => interrupted().then_some(None),
+        None => {
+            crate::server_exits::expect_none();
+            interrupted().then_some(None)
+        }
     })
     .flatten()
 }

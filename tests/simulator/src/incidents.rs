@@ -79,6 +79,9 @@ const PROCEDURES: &[(&str, &[System], Files, &str)] = &[
     ("new cluster starts beside the leader", IDENTITIES, Only(""), "2 BuildBeside 0, 10 StartAll 0, 15 CutOver 0"),
     ("new cluster appears between two checks", IDENTITIES, Only(""), "2 BuildBeside 1 + 0 StartAll 0, 15 CutOver 0"),
     ("spike of lag on all replicas", &[Postgresql], Only(""), "2 Lag 0 + 0 Lag 1"),
+    // The restored server has lost against a leader, which then runs as a replica on a higher timeline.
+    ("restore beside a lagging replica", &[Patroni], Only(""), "2 Switchover 0, 10 Crash 0, FAILOVER, 5 RestoreOne 1 1 + 0 Lag 0 0 90000, 15 LbResume 0"),
+    ("node without a vote is cut off", &[Raft], Only("non-voter"), "2 IsolateNonVoter 0, 45 IsolateNonVoter 0"),
 ];
 
 const FAULTS: [(&str, &str); 8] = [

@@ -86,6 +86,8 @@ words! {
         BuildBeside = "the replicas are set up as a new cluster",
         /// The new cluster has all data now.
         CutOver = "the old leader is stopped for the new cluster",
+        /// It never becomes a candidate.
+        IsolateNonVoter = "a node without a vote loses or regains its cluster",
     }
 }
 
@@ -158,6 +160,8 @@ words! {
         Login = "login",
         /// The answers of each server have a delay of their own, so they overtake those of other servers.
         Staggered = "staggered",
+        /// A Raft service has the status page of rqlite, and the file also names a node without a vote.
+        NonVoter = "non-voter",
     }
 }
 
@@ -178,12 +182,13 @@ impl Kind {
     /// compared if each seed keeps its scenario.
     const fn is_random(self) -> bool {
         use ServerStep::{
-            BuildBeside, CutOver, Hang, Pair, ResetReplica, StartAll, ToggleReadOnly,
+            BuildBeside, CutOver, Hang, IsolateNonVoter, Pair, ResetReplica, StartAll,
+            ToggleReadOnly,
         };
         !matches!(
             self,
             Self::Server(Hang | Pair | ResetReplica | ToggleReadOnly)
-                | Self::Server(StartAll | BuildBeside | CutOver)
+                | Self::Server(StartAll | BuildBeside | CutOver | IsolateNonVoter)
                 | Self::Balancer(BalancerStep::Reinstall)
         )
     }

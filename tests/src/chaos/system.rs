@@ -91,8 +91,8 @@ impl System {
 
     fn configuration(&self) -> Result<Configuration> {
         let mut configuration = Configuration {
-            write_service: QUEUE.to_owned(),
-            read_service: format!("{QUEUE}\n"),
+            write_service: format!("{QUEUE}\nlocal_clients = \"connect\""),
+            read_service: format!("{QUEUE}\nlocal_clients = \"connect\"\n"),
             ..Configuration::for_nodes(&self.lab)
         };
         if self.layout == Layout::Proxy {

@@ -253,14 +253,16 @@ impl Row {
 }
 
 /// Verdict reasons without a row. `Unfinished` cannot occur with packets in memory, which always have
-/// headroom, and never have a checksum that covers too many bytes. The others need `[peers]` or a
-/// firewall. The kernel is tested for these reasons in `headroom.rs` and `peers.rs` of
-/// `tests/it/kernel`, and in `tests/it/host/firewall.rs`.
-pub const REASONS_WITHOUT_ROW: [Reason; 4] = [
+/// headroom, and never have a checksum that covers too many bytes. The others need `[peers]`, a firewall
+/// or the passing of time. The kernel is tested for these reasons in `headroom.rs` and `peers.rs` of
+/// `tests/it/kernel`, in `tests/it/host/firewall.rs`, and in `tests/it/leader/absent_agent.rs`.
+pub const REASONS_WITHOUT_ROW: [Reason; 6] = [
     Reason::Unfinished,
     Reason::Relayed,
     Reason::NotDelivered,
     Reason::Firewall,
+    Reason::NoAgent,
+    Reason::Stalled,
 ];
 
 /// A row without its expected result.

@@ -266,6 +266,13 @@ fn modes_without_replies(mode: Mode, server: &str) -> Vec<Row> {
             open(no_marks),
         ),
         step(
+            "the DSCP and ECN of a request to the server are kept",
+            open(no_marks),
+            client(ACK | PSH).payload(b"GET").traffic_class(0xba),
+            Reason::Forward,
+            open(no_marks),
+        ),
+        step(
             "VLAN tags of a request to the server are kept",
             open(no_marks),
             client(ACK | PSH)

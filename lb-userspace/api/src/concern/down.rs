@@ -4,7 +4,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use super::{Concern, important_concern, join_names, leader_advice, names_in_pool, note};
+use super::{
+    CHECK_RESULTS, Concern, NO_LEADER, important_concern, join_names, leader_advice, names_in_pool,
+    note,
+};
 use crate::{CheckCause, CheckCode, CheckStatus, PoolStatus, ServerState, ServerStatus};
 
 /// How to fix a check that lacks valid credentials.
@@ -41,6 +44,7 @@ fn failures(pool: &PoolStatus) -> Vec<Failure<'_>> {
             first_code,
             lacks_credentials,
             obstacle(check),
+            check.only_service_port_fails,
             (server.is_rising, pool.is_unused_follower(server)),
             (
                 server.is_removed,
@@ -82,10 +86,13 @@ impl Failure<'_> {
         if self.lacks_credentials {
             return CREDENTIALS_FIX.to_owned();
         }
-        let addresses = self
-            .servers
-            .iter()
-            .map(|(server, _)| server.check_address.to_string());
+        let addresses =
+            self.servers
+                .iter()
+                .map(|(server, check)| match check.only_service_port_fails {
+                    true => server.address.to_string(),
+                    false => server.check_address.to_string(),
+                });
         let addresses: Vec<String> = addresses.collect();
         let address = join_names(&addresses.iter().map(String::as_str).collect::<Vec<_>>());
         if server.check_address.ip().is_unspecified() {
@@ -95,6 +102,14 @@ impl Failure<'_> {
             return format!(
                 "The server runs, but the program that answers its checks does not: start it at \
                  {address}."
+            );
+        }
+        if check.only_service_port_fails {
+            return format!(
+                "The port for checks answers, but connections to {address} fail: check that the \
+                 server accepts clients there, and that no firewall blocks them. Each check \
+                 connects there, too, so a rate limit such as `ufw limit` needs \
+                 `check.service_port = false`."
             );
         }
         if check.cause == Some(CheckCause::Network) {
@@ -178,7 +193,11 @@ pub(super) fn down_servers(pool: &PoolStatus, leaders: &BTreeSet<SocketAddr>) ->
             };
             let fix = "If its cluster votes, this is normal without a majority: fix the other \
                        servers first.";
-            return important_concern(format!("{names} {answers_but_reports} no role."), fix);
+            return important_concern(
+                format!("{names} {answers_but_reports} no role."),
+                fix,
+                NO_LEADER,
+            );
         }
         let first_code = failure.first_code;
         let first =
@@ -198,14 +217,14 @@ pub(super) fn down_servers(pool: &PoolStatus, leaders: &BTreeSet<SocketAddr>) ->
             ([(_, check), ..], _) => format!("{names} are DOWN: {}{first}.", check.code),
             ([], _) => String::new(),
         };
-        important_concern(summary, failure.fix(pool))
+        important_concern(summary, failure.fix(pool), CHECK_RESULTS)
     });
     concerns.collect()
 }
 
 /// Returns notes about the servers that are DOWN, but need no operator.
 pub(super) fn harmless_down_servers(pool: &PoolStatus) -> impl Iterator<Item = Concern> {
-    let describe = |servers: Vec<&ServerStatus>, [singular, plural]: [&str; 2], effect| {
+    let describe = |servers: Vec<&ServerStatus>, [singular, plural]: [&str; 2], effect, section| {
         let words = match servers.len() {
             0 => return None,
             1 => singular,
@@ -214,15 +233,22 @@ pub(super) fn harmless_down_servers(pool: &PoolStatus) -> impl Iterator<Item = C
         Some(note(
             format!("{} {words}.", names_in_pool(pool, &servers)),
             effect,
+            section,
         ))
     };
     let rising = pool.servers.iter().filter(|it| it.is_rising);
-    let rising = describe(rising.collect(), ["is coming up", "are coming up"], RISING);
+    let rising = describe(
+        rising.collect(),
+        ["is coming up", "are coming up"],
+        RISING,
+        "guides/checks.md#health-checks",
+    );
     let followers = pool.servers.iter().filter(|it| pool.is_unused_follower(it));
     let followers = describe(
         followers.collect(),
         ["is a follower", "are followers"],
         UNUSED_FOLLOWER,
+        "start/own-service.md#reads",
     );
     rising.into_iter().chain(followers)
 }

@@ -5,13 +5,19 @@ use std::collections::BTreeMap;
 use lb_config::Route;
 
 use super::down::main_fix;
-use super::{Concern, join_names, leader_advice, refusal, sentence, urgent_concern};
+use super::{
+    CHECK_RESULTS, Concern, IDENTITY, NO_LEADER, OVERRIDES, PODS, join_names, leader_advice,
+    refusal, sentence, urgent_concern,
+};
 use crate::{PoolStatus, Role, ServerState, ServerStatus, ServiceState, ServiceStatus, Status};
+
+/// Why a service has no target, how to fix it, and the section of the manual.
+type Cause = (String, String, &'static str);
 
 impl Status {
     /// Returns a message for each group of services that have no target for the same reason.
     pub(super) fn services_without_targets(&self) -> Vec<Concern> {
-        let mut causes: BTreeMap<(bool, (String, String)), Vec<&ServiceStatus>> = BTreeMap::new();
+        let mut causes: BTreeMap<(bool, Cause), Vec<&ServiceStatus>> = BTreeMap::new();
         let has_no_target = |service: &&ServiceStatus| service.state == ServiceState::NoTarget;
         for service in self.configured_services().filter(has_no_target) {
             let pool = self.pool(&service.pool);
@@ -25,7 +31,7 @@ impl Status {
             services.push(service);
         }
         let concerns = causes.into_iter().map(|((has_queue, cause), services)| {
-            let (reason, fix) = cause;
+            let (reason, fix, section) = cause;
             let effect = match (has_queue, services.len()) {
                 (false, 1) => "rejects new connections",
                 (false, _) => "reject new connections",
@@ -34,7 +40,11 @@ impl Status {
             };
             let history = self.history(&services);
             let services = join_names(&Vec::from_iter(services.iter().map(|it| it.name.as_str())));
-            urgent_concern(format!("{services} {effect}: {reason}.{history}"), fix)
+            urgent_concern(
+                format!("{services} {effect}: {reason}.{history}"),
+                fix,
+                section,
+            )
         });
         concerns.collect()
     }
@@ -63,7 +73,7 @@ impl Status {
     }
 
     /// Returns why a service has no target, and how to fix it.
-    fn why_no_target(&self, service: &ServiceStatus, pool: &PoolStatus) -> (String, String) {
+    fn why_no_target(&self, service: &ServiceStatus, pool: &PoolStatus) -> Cause {
         let name = &pool.name;
         if let Some(cause) = self.servers_out_of_service(service, pool) {
             return cause;
@@ -74,7 +84,7 @@ impl Status {
                 .pods_problem
                 .as_deref()
                 .map_or(fix.to_owned(), sentence);
-            return (format!("{name} has no servers"), fix);
+            return (format!("{name} has no servers"), fix, PODS);
         }
         let needs_leader = service.route == Route::Leader && pool.leader.is_none();
         let mut servers = pool.servers.iter();
@@ -88,6 +98,7 @@ impl Status {
                     "Start the program that answers at {address}: without it, lb does not know \
                      whether {server} leads."
                 ),
+                "guides/checks.md#leader-detection",
             );
         }
         if pool
@@ -96,7 +107,11 @@ impl Status {
             .all(|server| server.check.is_none() && server.host.is_none())
         {
             let fix = "That ends with the first answer of a server.".to_owned();
-            return (format!("the first checks of {name} are still running"), fix);
+            return (
+                format!("the first checks of {name} are still running"),
+                fix,
+                CHECK_RESULTS,
+            );
         }
         let is_up = |server: &ServerStatus| server.state == ServerState::Up;
         // During a failover, the refusal of a server of another cluster is not the cause.
@@ -109,10 +124,15 @@ impl Status {
             return (
                 format!("the servers of {name} that run are refused"),
                 refusal,
+                IDENTITY,
             );
         }
         if !pool.servers.iter().any(is_up) {
-            return (format!("no server of {name} is UP"), main_fix(pool));
+            return (
+                format!("no server of {name} is UP"),
+                main_fix(pool),
+                CHECK_RESULTS,
+            );
         }
         if needs_leader {
             let mut advice = leader_advice(pool);
@@ -124,18 +144,14 @@ impl Status {
             if pool.last_leader.is_none() && claims.count() > 1 {
                 advice += " If they are shards, write a pool for each.";
             }
-            return (format!("{name} has no leader"), advice);
+            return (format!("{name} has no leader"), advice, NO_LEADER);
         }
         unknown_cause(service)
     }
 
     /// Returns the cause and the fix if the servers that the service needs are drained or in
     /// maintenance: the leader for the route `leader`, and all servers for the other routes.
-    fn servers_out_of_service(
-        &self,
-        service: &ServiceStatus,
-        pool: &PoolStatus,
-    ) -> Option<(String, String)> {
+    fn servers_out_of_service(&self, service: &ServiceStatus, pool: &PoolStatus) -> Option<Cause> {
         let is_out_of_service = |server: &&ServerStatus| {
             matches!(server.state, ServerState::Drain | ServerState::Maint)
         };
@@ -175,13 +191,14 @@ impl Status {
             ),
             (true, _) => format!("`lb set {key} state ready` makes the server available again."),
         };
-        Some((reason, fix))
+        Some((reason, fix, OVERRIDES))
     }
 }
 
-fn unknown_cause(service: &ServiceStatus) -> (String, String) {
+fn unknown_cause(service: &ServiceStatus) -> Cause {
     (
         format!("no server of {} can be used", service.pool),
         "`lb explain SERVER` shows the reason for each server.".to_owned(),
+        "guides/troubleshooting.md#a-server-is-up-but-gets-no-connections",
     )
 }

@@ -32,26 +32,39 @@ impl Status {
             0 if knows_all => Some(urgent_concern(
                 "No balancer has the VIP.",
                 "`systemctl status keepalived` shows whether keepalived runs, and what `lb ready` returns there.",
+                "guides/high-availability.md#readiness-check",
             )),
             0 | 1 => None,
             _ => Some(important_concern(
                 format!("Several balancers have the VIP: {}.", holders.join(", ")),
                 "Let the firewalls admit VRRP (protocol 112), and compare the files of keepalived.",
+                "reference/peers.md#firewalls-between-the-hosts",
             )),
         }
+    }
+
+    fn different_version(&self, peer: &PeerStatus) -> Option<Concern> {
+        let (address, theirs, own) = (peer.address, peer.other_version.as_ref()?, &self.version);
+        Some(important_concern(
+            format!(
+                "Balancer {address} runs lb {theirs}, and this one {own}, so their configurations are not compared."
+            ),
+            "Finish the upgrade on all balancers: see docs/guides/upgrade.md#several-balancers.",
+            "guides/upgrade.md#several-balancers",
+        ))
     }
 
     /// Returns the messages about all other balancers.
     pub(super) fn peer_concerns(&self) -> Vec<Concern> {
         let mut concerns = Vec::from_iter(self.misplaced_vip());
-        for peer in self.all_peers() {
+        for peer in &self.peers {
             let address = peer.address;
             concerns.extend(peer.problem.as_ref().map(|problem| {
                 let what = format!(
                     "Connections are not replicated to {}: {problem}.",
                     self.name_peer(address)
                 );
-                let effect = match self.all_peers().iter().any(|other| other.connected) {
+                let effect = match self.peers.iter().any(|other| other.connected) {
                     true => {
                         "Open connections would not survive a move of the VIPs to that balancer."
                     }
@@ -64,9 +77,16 @@ impl Status {
                     Some(LinkFailure::Unlisted) => " Add this host to peers.balancers there.",
                     None => "",
                 };
-                important_concern(what, format!("{effect}{fix}"))
+                important_concern(
+                    what,
+                    format!("{effect}{fix}"),
+                    "guides/high-availability.md#replicated-connections",
+                )
             }));
-            concerns.extend(different_settings(peer));
+            concerns.extend(
+                self.different_version(peer)
+                    .or_else(|| different_settings(peer)),
+            );
             let Some(report) = &peer.report else {
                 continue;
             };
@@ -75,6 +95,7 @@ impl Status {
                 important_concern(
                     format!("Balancer {address} sees a different leader of {pool}: {servers}."),
                     "Compare the checks in `lb status` on both hosts.",
+                    "reference/leader-decision.md#several-balancers",
                 )
             }));
             concerns.extend(lasting(&report.different_servers).map(|difference| {
@@ -84,6 +105,7 @@ impl Status {
                         "Balancer {address} would select a different server for {service}: {servers}."
                     ),
                     "Compare the checks and the overrides in `lb status` on both hosts.",
+                    "reference/new-connections.md#active-passive-with-several-balancers",
                 )
             }));
         }
@@ -99,7 +121,8 @@ fn different_settings(peer: &PeerStatus) -> Option<Concern> {
         important_concern(
             format!("Balancer {address} has a different configuration: {parts}."),
             "Copy one file to all balancers, and run `lb reload` on each. `lb check --print` shows \
-             all settings. During an upgrade, the defaults of the two releases can differ.",
+             all settings.",
+            "guides/changes.md#several-balancers",
         )
     })
 }

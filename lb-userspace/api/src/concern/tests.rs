@@ -24,7 +24,6 @@ fn refused() -> Value {
 fn status(servers: Value, change: Value) -> Status {
     let has_leader = change["leader"].is_string();
     let mut status = json!({
-        "version": "1", "interface": "eth0", "hook": "tc", "pid": 1, "uptime_ms": 1,
         "services": [{
             "name": "kv-write", "listen": "10.0.0.9:80", "route": "leader",
             "algorithm": "maglev", "pool": "kv", "targets": [],
@@ -40,7 +39,7 @@ fn status(servers: Value, change: Value) -> Status {
             status[key] = value.clone();
         }
     }
-    serde_json::from_value(status).unwrap()
+    crate::sample::status(status)
 }
 
 fn verdict_stats(reason: &str, packets: u64) -> VerdictStats {
@@ -83,7 +82,9 @@ fn a_leader_is_not_missed_in_a_pool_of_its_replicas() {
     let mut status = status(json!([server("n1", "UP", ok())]), json!({ "leader": "n1" }));
     let check = json!({ "code": "L7STS", "detail": "503", "took_ms": 1, "ago_ms": 1 });
     let replicas = json!({ "name": "read", "servers": [server("n1", "DOWN", check)] });
-    status.pools.push(serde_json::from_value(replicas).unwrap());
+    status
+        .pools
+        .extend(crate::sample::status(json!({ "pools": [replicas] })).pools);
     assert_eq!(texts(&status), [""; 0]);
     status.pools[1].servers[0].check_address.set_port(9);
     assert_eq!(texts(&status).len(), 1);
@@ -124,12 +125,40 @@ fn concerns_are_sorted_by_urgency_without_duplicates() {
              eth0 up`.",
             "now: kv-write rejects new connections: kv has no leader. No server claims to lead. \
              lb uses a new leader as soon as there is one, but promotes no server. If the servers \
-             elect it, check that most of them run and can reach each other.",
+             elect it, check that most of them run and can reach each other. If the leader is a \
+             server that the file does not name, add it, or set `discover`.",
             "soon: n1 of kv is DOWN: L4CON, Connection refused. No process listens at \
              10.0.0.1:8008: start the server, or check its log.",
             "note: kv/n2 has an override: weight 5. `lb clear kv/n2` removes it.",
         ]
     );
+}
+
+#[test]
+fn the_fix_names_the_port_that_fails() {
+    for code in ["L4CON", "L4TOUT"] {
+        let mut servers = json!([
+            server("n1", "DOWN", refused()),
+            server("n2", "DOWN", refused())
+        ]);
+        servers[0]["check"]["code"] = code.into();
+        servers[0]["check"]["only_service_port_fails"] = true.into();
+        let texts = texts(&status(servers, json!({ "leader": "n3" })));
+        let names = |name, words| {
+            texts
+                .iter()
+                .any(|it| it.contains(name) && it.contains(words))
+        };
+        assert!(
+            names("n1", "10.0.0.1:80 ") && !names("n1", ":8008"),
+            "{texts:?}"
+        );
+        assert!(names(
+            "n1",
+            "`ufw limit` needs `check.service_port = false`"
+        ));
+        assert!(names("n2", ":8008") && !names("n2", "ufw"), "{texts:?}");
+    }
 }
 
 #[test]

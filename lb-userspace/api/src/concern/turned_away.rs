@@ -17,6 +17,17 @@ enum Cause {
     NextLogin,
 }
 
+impl Cause {
+    /// Returns its section of the manual.
+    const fn section(self) -> &'static str {
+        match self {
+            Self::Full => "reference/health-checks.md#servers-that-take-no-new-clients",
+            Self::Host => "reference/health-checks.md#servers-that-cannot-be-checked",
+            Self::Check | Self::NextLogin => "guides/checks.md#trouble-with-the-checks-account",
+        }
+    }
+}
+
 fn cause(server: &ServerStatus, check: &CheckStatus) -> Option<Cause> {
     let causes = [
         (server.is_full, Cause::Full),
@@ -50,8 +61,9 @@ impl Status {
                 Cause::NextLogin => important_concern(
                     format!("lb can no longer log in to {names}: {detail}."),
                     "Clients are not affected, and the checks only work until their open sessions end.",
+                    cause.section(),
                 ),
-                Cause::Host | Cause::Check => important_concern(format!("lb cannot check {names}: {detail}."), effect(pool, &servers, cause)),
+                Cause::Host | Cause::Check => important_concern(format!("lb cannot check {names}: {detail}."), effect(pool, &servers, cause), cause.section()),
             }
         });
         concerns.collect()
@@ -91,6 +103,7 @@ impl Status {
                 names_in_pool(pool, servers)
             ),
             mend,
+            manual: Cause::Full.section().to_owned(),
         }
     }
 }

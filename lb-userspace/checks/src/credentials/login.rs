@@ -4,7 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hyper::header::HeaderValue;
 use lb_config::{FileReference, Login, Password, parse_header_value};
 
-use super::{FileError, pem};
+use super::{FileError, read_file};
 
 /// Returns the password, if the login has one.
 pub(super) fn read_password(login: &Login) -> Result<Option<Password>, FileError> {
@@ -32,14 +32,10 @@ pub(super) fn authorization(
 
 /// Returns the only line of a file. Spaces are kept, because a password can have them.
 fn read_line(file: &FileReference) -> Result<String, FileError> {
-    let bytes = pem::read_file(file)?;
+    let bytes = read_file(file)?;
     let text = str::from_utf8(&bytes)
         .map_err(|_| FileError::in_file(file, "is not a text file; save it as UTF-8"))?;
-    // Editors on Windows add a byte order mark.
-    match text
-        .trim_start_matches('\u{feff}')
-        .trim_end_matches(['\r', '\n'])
-    {
+    match text.trim_end_matches(['\r', '\n']) {
         "" => Err(FileError::in_file(
             file,
             "is empty; write the secret into it",

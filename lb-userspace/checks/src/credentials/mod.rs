@@ -7,6 +7,7 @@
 mod files;
 mod login;
 mod pem;
+mod text_file;
 mod tls_error;
 mod verify;
 
@@ -18,7 +19,7 @@ use lb_config::{
     Check, Config, FileReference, Header, HeaderSource, Login, Password, Protocol, Secrets, Tls,
     parse_header_value,
 };
-pub use pem::FileError;
+pub use text_file::{FileError, read_file};
 pub use tls_error::explain_tls_error;
 pub(crate) use tls_error::is_about_client_certificate;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
@@ -216,7 +217,7 @@ fn read_header(header: &Header) -> Result<HeaderValue, FileError> {
         HeaderSource::File { prefix, file } => (prefix, file),
     };
     let file_error = |why: String| FileError::in_file(file, &why);
-    let bytes = pem::read_file(file)?;
+    let bytes = read_file(file)?;
     let text = str::from_utf8(&bytes).map_err(|_| file_error("is not a text file".to_owned()))?;
     let text = text.trim_ascii_end();
     if text.is_empty() {
@@ -231,6 +232,23 @@ fn read_header(header: &Header) -> Result<HeaderValue, FileError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_byte_order_mark_is_no_part_of_a_header() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let header = Header {
+            name: AUTHORIZATION,
+            value: HeaderSource::File {
+                prefix: "Bearer ".to_owned(),
+                file: file.path().into(),
+            },
+        };
+        std::fs::write(&file, "\u{feff}secret\r\n").unwrap();
+        assert_eq!(read_header(&header).unwrap(), "Bearer secret");
+        std::fs::write(&file, b"\xff\xfes\0").unwrap();
+        let error = read_header(&header).unwrap_err().to_string();
+        assert!(error.contains("byte order mark of UTF-16"), "{error}");
+    }
 
     #[test]
     fn a_secret_in_an_answer_is_redacted() {

@@ -1,7 +1,5 @@
 //! Reads certificates and keys, with an error message for each possible problem of a file.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
 use std::time::SystemTime;
 
 use lb_config::{FileReference, Tls};
@@ -11,62 +9,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{Error, InconsistentKeys};
 
+use super::text_file::{FileError, read_file};
 use super::verify::{Validity, format_date};
-
-/// Maximum file size in bytes. The list of all CAs that a host trusts is about a quarter of this
-/// size.
-const LENGTH_MAX: u64 = 1 << 20;
-
-/// An error in a file, with the position at which the configuration names the file.
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
-pub struct FileError {
-    /// Position in the text of the configuration.
-    pub position: usize,
-    message: String,
-}
-
-impl FileError {
-    /// Creates an error for this `position`.
-    pub fn new(position: usize, message: String) -> Self {
-        Self { position, message }
-    }
-
-    /// Creates an error with the message "FILE `why`".
-    pub fn in_file(file: &FileReference, why: &str) -> Self {
-        Self::new(file.offset, format!("{} {why}", file.path.display()))
-    }
-}
-
-/// Reads a whole file.
-pub fn read_file(file: &FileReference) -> Result<Vec<u8>, FileError> {
-    let read = || {
-        // Opening a named pipe would block until it has a writer.
-        if !fs::metadata(&file.path)?.is_file() {
-            return Err(io::Error::other("is not a regular file"));
-        }
-        let mut bytes = Vec::new();
-        let length = File::open(&file.path)?
-            .take(LENGTH_MAX)
-            .read_to_end(&mut bytes)?;
-        match length as u64 {
-            LENGTH_MAX => Err(io::Error::other("is longer than 1 MiB")),
-            _ => Ok(bytes),
-        }
-    };
-    read().map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => {
-            FileError::in_file(file, "does not exist; create it, or set another path")
-        }
-        io::ErrorKind::PermissionDenied => FileError::in_file(
-            file,
-            "cannot be read by this user; lb.service runs as the user lb: set the file's group to \
-             lb and its mode to 0640",
-        ),
-        io::ErrorKind::Other => FileError::in_file(file, &error.to_string()),
-        _ => FileError::in_file(file, &format!("cannot be read: {error}")),
-    })
-}
 
 /// Reads the certificates in a file. There is at least one.
 pub fn read_certificates(file: &FileReference) -> Result<Vec<CertificateDer<'static>>, FileError> {

@@ -24,7 +24,7 @@ use tokio_rustls::rustls::{
 };
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::pem::{self, FileError};
+use super::{FileError, pem};
 
 /// Verifies the certificates of servers.
 #[derive(Debug)]

@@ -290,6 +290,8 @@ impl Check {
             service = self.probe_port(self.service_address, deadline).await;
         }
         let service_outcome = service.as_ref().map(|(outcome, _)| *outcome);
+        let only_service_port_fails =
+            result.0.passed() && service_outcome.is_some_and(|it| it.code().is_connect_failure());
         let (outcome, detail) = match service {
             Some((Outcome::Connected, service_detail)) if result.0 == Outcome::Refused => {
                 let port = self.server.address.port();
@@ -329,9 +331,7 @@ impl Check {
             kept.forget();
         }
         let expiry = outcome.passed().then(|| self.server.expiry_warning());
-        let has_logged_in = outcome.passed() || outcome.is_rejection();
-        let cleartext = has_logged_in.then(|| self.server.cleartext_warning());
-        for warning in [expiry, cleartext].into_iter().flatten().flatten() {
+        if let Some(warning) = expiry.flatten() {
             let separator = if detail.is_empty() { "" } else { "; " };
             detail += &format!("{separator}{warning}");
         }
@@ -344,6 +344,7 @@ impl Check {
             began: started.into_std(),
             took: started.elapsed(),
             service: service_outcome.or(found.new_login),
+            only_service_port_fails,
         }
     }
 

@@ -94,6 +94,9 @@ impl MemberListRequest {
             return Err(format!("status {}", answer.status.as_u16()));
         }
         let json = serde_json::from_slice(&answer.body);
-        json.map_err(|error| format!("the answer is not JSON: {error}"))
+        json.map_err(|error| {
+            let problem = answer.encoding_problem(&self.peer);
+            problem.unwrap_or_else(|| format!("the answer is not JSON: {error}"))
+        })
     }
 }

@@ -12,7 +12,9 @@ use std::fmt::Display;
 use std::io::{self, Write as _};
 use std::time::Duration;
 
-use hyper::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, HeaderValue, USER_AGENT};
+use hyper::header::{
+    ACCEPT, AUTHORIZATION, CONTENT_ENCODING, HOST, HeaderName, HeaderValue, USER_AGENT,
+};
 use hyper::{HeaderMap, Method, StatusCode};
 pub use kept::{KeptConnection, Usage};
 use lb_config::RoleRequest;
@@ -130,6 +132,17 @@ pub struct Response {
     pub body: Vec<u8>,
     /// True if the body was longer.
     pub truncated: bool,
+}
+
+impl Response {
+    /// Returns why the body cannot be read, if the server has compressed it.
+    pub fn encoding_problem(&self, peer: &Peer) -> Option<String> {
+        let encoding = self.headers.get(CONTENT_ENCODING)?.to_str().ok()?;
+        (!encoding.eq_ignore_ascii_case("identity")).then(|| {
+            let encoding = peer.excerpt(encoding);
+            format!("its body is compressed with {encoding}, which lb does not read: switch that off for this page")
+        })
+    }
 }
 
 /// Sends one request on a new connection.
@@ -332,7 +345,7 @@ impl<'a> Session<'a> {
             .as_ref()
             .map_or(&[][..], |configured| &configured.headers);
         let default_headers: [(_, _, &dyn Display); 3] = [
-            (HOST, "Host", &self.peer.address),
+            (HOST, "Host", &self.peer.authority()),
             (USER_AGENT, "User-Agent", &USER_AGENT_VALUE),
             (ACCEPT, "Accept", &"application/json, */*;q=0.5"),
         ];
@@ -377,10 +390,11 @@ struct Head {
     is_http_1_1: bool,
 }
 
-/// Returns true for the header fields about the connection, the body's length and the role.
+/// Returns true for the header fields about the connection, the body's form and the role.
 fn is_needed(name: &str) -> bool {
     let prefixes = [
         "connection",
+        "content-encoding",
         "content-length",
         "transfer-encoding",
         "x-raft-",

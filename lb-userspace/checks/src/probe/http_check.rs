@@ -275,15 +275,17 @@ async fn find_role_by_answer(
 
 /// Returns for example `503 Service Unavailable at /primary`.
 fn describe_status(peer: &Peer, path: &str, answer: &Response) -> String {
-    let size = answer
-        .truncated
-        .then(|| format!(" (only its first {BODY_MAX} bytes are read)"));
-    format!(
-        "{} at {}{}",
-        answer.status,
-        peer.redact_setting(path),
-        size.unwrap_or_default()
-    )
+    let status = format!("{} at {}", answer.status, peer.redact_setting(path));
+    let body = answer.body.trim_ascii();
+    match answer.encoding_problem(peer) {
+        Some(problem) => format!("{status} ({problem})"),
+        None if answer.truncated => format!("{status} (only its first {BODY_MAX} bytes are read)"),
+        // Only the server can say what is wrong with the request.
+        None if answer.status == StatusCode::BAD_REQUEST && !body.is_empty() => {
+            format!("{status} ({})", peer.quote(body))
+        }
+        None => status,
+    }
 }
 
 /// Requests the paths that services have in `replica`, and adds the passed tests to `report`.

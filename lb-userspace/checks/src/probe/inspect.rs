@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lb_config::{Pool, Server, Snat};
@@ -21,6 +22,8 @@ pub struct Page {
     pub status: u16,
     /// It may have secrets, so messages need [`Inspector::excerpt`].
     pub body: Vec<u8>,
+    /// Why the body cannot be read, if the server has compressed it.
+    pub encoding_problem: Option<String>,
 }
 
 /// A server that is being examined.
@@ -59,6 +62,7 @@ impl Inspector {
             answer.map_err(|_| format!("no complete answer within {:?}", self.timeout))??;
         Ok(Page {
             status: answer.status.as_u16(),
+            encoding_problem: answer.encoding_problem(&self.peer),
             body: answer.body,
         })
     }
@@ -71,6 +75,11 @@ impl Inspector {
     /// Runs the health check once.
     pub async fn check(&self) -> CheckReport {
         self.check.run().await
+    }
+
+    /// Returns true if the server has asked for the password in plain text, and has not got it.
+    pub fn was_denied_cleartext(&self) -> bool {
+        self.peer.was_denied_cleartext.load(Relaxed)
     }
 
     /// Returns true if the server gets no login, because no request has recognized it.

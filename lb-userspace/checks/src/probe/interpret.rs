@@ -122,5 +122,6 @@ fn report_of((outcome, detail): CheckResult, found: Findings, began: Instant) ->
         began,
         took: Duration::ZERO,
         service: None,
+        only_service_port_fails: false,
     }
 }

@@ -6,6 +6,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use lb_config::{ParsedResponse, Pool, ProxyVersion, Secrets, Sender, Server};
@@ -102,6 +103,8 @@ pub struct Peer {
     security: Option<Arc<PeerSecurity>>,
     secrets: Arc<Secrets>,
     sender: Arc<Sender>,
+    /// True if the server has asked for the password in plain text, and has not got it.
+    pub was_denied_cleartext: Arc<AtomicBool>,
 }
 
 /// Credentials for one server, and what its certificate has to match.
@@ -113,7 +116,6 @@ struct PeerSecurity {
     name: Option<ServerName<'static>>,
     sessions: Mutex<Option<SessionCache>>,
     expiry: Mutex<CertificateExpiry>,
-    cleartext: Mutex<CleartextWarning>,
 }
 
 /// TLS sessions with one server. They are only valid with the same credentials.
@@ -131,18 +133,6 @@ struct CertificateExpiry {
     /// Time of the last warning in the log.
     last_warning: Option<Instant>,
 }
-
-/// State of the warning about a password in plain text.
-#[derive(Debug, Default)]
-struct CleartextWarning {
-    /// True if the last login has sent the password in plain text.
-    applies: bool,
-    /// Time of the last warning in the log.
-    last_warning: Option<Instant>,
-}
-
-const CLEARTEXT_WARNING: &str = "the password is sent in plain text, without TLS: use \
-    scram-sha-256 in pg_hba.conf or enable TLS, and set allow_cleartext = false in `login`";
 
 /// Returns the host name of the server's address. Returns `None` for a server from an SRV record,
 /// because the configured name belongs to the service and not to this server.
@@ -172,7 +162,6 @@ impl Peer {
                 name,
                 sessions: Mutex::default(),
                 expiry: Mutex::default(),
-                cleartext: Mutex::default(),
             })
         });
         Self {
@@ -184,6 +173,7 @@ impl Peer {
             security,
             secrets: Arc::clone(secrets),
             sender: Arc::new(Sender::of(server)),
+            was_denied_cleartext: Arc::default(),
         }
     }
 
@@ -197,6 +187,7 @@ impl Peer {
             recognition: None,
             token: None,
             security: None,
+            was_denied_cleartext: Arc::default(),
             secrets: Arc::default(),
             sender: Arc::new(Sender {
                 ip: address.ip(),
@@ -297,6 +288,17 @@ impl Peer {
             .map_err(|why| io::Error::other(why.to_string()))
     }
 
+    /// Returns the value of the header `Host`. With TLS, that has the name of the handshake, because
+    /// servers such as Jetty compare the two.
+    pub fn authority(&self) -> String {
+        let security = self.security.as_ref();
+        let tls = security.filter(|security| security.files.settings.tls.is_some());
+        match tls.and_then(|security| security.name.as_ref()) {
+            Some(ServerName::DnsName(name)) => format!("{}:{}", name.as_ref(), self.address.port()),
+            _ => self.address.to_string(),
+        }
+    }
+
     /// Returns the token, if the server exchanges the login for one.
     pub fn token(&self) -> Option<&Token> {
         self.token.as_deref()
@@ -326,25 +328,6 @@ impl Peer {
     /// Removes secrets from a text of the configuration, such as a path.
     pub fn redact_setting(&self, text: &str) -> String {
         self.secrets.hide(text)
-    }
-
-    /// Notes whether a login sends the password in plain text, and logs that once a day.
-    pub fn set_cleartext_warning(&self, applies: bool) {
-        let Some(security) = &self.security else {
-            return;
-        };
-        let mut state = security.cleartext.lock();
-        state.applies = applies;
-        if applies && is_due_daily(&mut state.last_warning) {
-            let (pool, server) = (&security.files.pool, &security.server);
-            warn!(%pool, %server, "{CLEARTEXT_WARNING}");
-        }
-    }
-
-    /// Returns a warning if the last login has sent the password in plain text.
-    pub fn cleartext_warning(&self) -> Option<String> {
-        let applies = self.security.as_ref()?.cleartext.lock().applies;
-        applies.then(|| CLEARTEXT_WARNING.to_owned())
     }
 
     /// Returns a warning if the server's certificate or the client's certificate expires soon.

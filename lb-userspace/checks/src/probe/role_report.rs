@@ -32,11 +32,11 @@ pub fn parse(
             .and_then(node_name)
             .or_else(|| header(name)),
     };
-    let number = |text: Option<String>| text.and_then(|text| text.trim().parse().ok());
-    let term_text = match &check.term {
+    let read_number = |extractor: &Option<Extractor>, field: &str, name: &str| match extractor {
         Some(extractor) => extractor.extract_number(answer),
-        None => read_field(&None, "term", "x-raft-term"),
+        None => read_field(&None, field, name),
     };
+    let term_text = read_number(&check.term, "term", "x-raft-term");
     let term_text = term_text.filter(|text| !text.trim().is_empty());
     let term = term_text.as_deref().and_then(term::parse);
     RoleReport {
@@ -51,12 +51,18 @@ pub fn parse(
         // Patroni has this field after `patronictl pause`.
         is_in_maintenance: check.evidence == Evidence::Lock
             && answer.field("pause") == Some(&Value::Bool(true)),
+        // A former primary that starts has the same role, but not yet this state.
+        runs_as_replica: check.evidence == Evidence::Lock
+            && answer.field("role").is_some_and(|role| role == "replica")
+            && answer
+                .field("state")
+                .is_some_and(|state| state == "running"),
         unreadable_term: term_text
             .filter(|_| term.is_none())
             .map(|text| peer.excerpt(&text)),
         leader: read_field(&check.leader_node, "leader", "x-raft-leader"),
         node_id: read_field(&check.node, "id", "x-raft-node"),
-        lag: number(read_field(&check.lag, "lag", "x-raft-lag")),
+        lag: read_number(&check.lag, "lag", "x-raft-lag").and_then(|text| parse_lag(&text)),
         position: (check.position.as_ref())
             .and_then(|extractor| term::parse(&extractor.extract_number(answer)?)),
         passed_tests: (check.replica_tests.iter())
@@ -67,6 +73,12 @@ pub fn parse(
             .cloned()
             .collect(),
     }
+}
+
+/// Returns a lag without its fraction.
+fn parse_lag(text: &str) -> Option<u64> {
+    let lag = text.trim().parse::<f64>().ok()?;
+    (lag >= 0.0).then_some(lag as u64)
 }
 
 /// Returns the role that an answer reports.
@@ -324,6 +336,25 @@ mod tests {
             without_term.term, None,
             "the default locations must not be used if the configured one is missing"
         );
+    }
+
+    /// `lb init` writes such expressions for metrics.
+    #[test]
+    fn a_number_with_an_exponent_is_read_whole() {
+        let digits_after = |key| Regex::new(&format!("{key} ([0-9]+)")).unwrap();
+        let check = RoleCheck {
+            term: Some(Extractor::Regex(digits_after("term"))),
+            lag: Some(Extractor::Regex(digits_after("lag"))),
+            ..RoleCheck::from_paths("/primary", "/replica")
+        };
+        for (body, term, lag) in [
+            ("term 1.2e+06\nlag 3e+06\n", 1_200_000, 3_000_000),
+            ("term 999999\nlag 5.1e-05\n", 999_999, 0),
+            ("term 7.0\nlag 2.5\n", 7, 2),
+        ] {
+            let report = parse_answer(&check, &[], body);
+            assert_eq!((report.term, report.lag), (Some(term), Some(lag)), "{body}");
+        }
     }
 
     /// ZooKeeper's term is the upper half of its hexadecimal `Zxid`.

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use lb_engine::CheckInterval;
+use lb_engine::{CheckInterval, Outcome};
 use tokio::time::Instant;
 
 /// Minimum time between the end of a check and the start of the next one, even if the next check is
@@ -34,6 +34,8 @@ pub struct Intervals {
     pub(super) fast: Duration,
     pub(super) queue: Duration,
     pub(super) down: Duration,
+    /// True if a pause follows each failed check.
+    pub(super) space_failures: bool,
 }
 
 impl Intervals {
@@ -44,6 +46,7 @@ impl Intervals {
             fast: check.fast_interval,
             queue: check.queue_interval,
             down: check.down_interval,
+            space_failures: check.space_failures,
         }
     }
 
@@ -69,6 +72,8 @@ pub struct Schedule {
     last_start: Option<Duration>,
     /// The next check does not start before this time.
     not_before: Instant,
+    /// With `space_failures`: the end of the last check, if it has failed.
+    failed_at: Option<Instant>,
 }
 
 impl Schedule {
@@ -86,6 +91,7 @@ impl Schedule {
             is_urgent: true,
             last_start: None,
             not_before: epoch + first_delay,
+            failed_at: None,
         }
     }
 
@@ -114,12 +120,12 @@ impl Schedule {
         match self.is_urgent {
             true => self.not_before,
             false => {
-                let check_time = next_check_time(
-                    self.last_start,
-                    self.intervals.get(self.interval),
-                    self.offset,
-                );
-                self.not_before.max(self.epoch + check_time)
+                let interval = self.intervals.get(self.interval);
+                let check_time = next_check_time(self.last_start, interval, self.offset);
+                // The failure of an earlier check would not count, and could take a whole timeout.
+                let pause = interval.min(self.intervals.fast);
+                let not_before = self.failed_at.map_or(self.not_before, |end| end + pause);
+                not_before.max(self.epoch + check_time)
             }
         }
     }
@@ -131,8 +137,10 @@ impl Schedule {
     }
 
     /// Records the end of a check.
-    pub fn end(&mut self, now: Instant) {
+    pub fn end(&mut self, now: Instant, outcome: Outcome) {
         self.not_before = now + MIN_PAUSE;
+        let has_failed = !outcome.passed() && outcome != Outcome::NotChecked;
+        self.failed_at = (has_failed && self.intervals.space_failures).then_some(now);
     }
 }
 
@@ -179,6 +187,45 @@ mod tests {
                 let next = next_check_time(Some(last_start), interval, offset);
                 assert_eq!(next, first + (number + 1) * interval);
             }
+        }
+    }
+
+    #[test]
+    fn with_spaced_failures_only_a_requested_check_follows_a_failure_at_once() {
+        let table = [
+            (true, Outcome::AnswerTimeout, CheckInterval::Fast, 2000 * MS),
+            (
+                true,
+                Outcome::UnexpectedStatus,
+                CheckInterval::Down,
+                2000 * MS,
+            ),
+            (true, Outcome::AnswerTimeout, CheckInterval::Queue, 500 * MS),
+            (true, Outcome::Answered, CheckInterval::Normal, MIN_PAUSE),
+            (
+                false,
+                Outcome::AnswerTimeout,
+                CheckInterval::Fast,
+                MIN_PAUSE,
+            ),
+        ];
+        for (space_failures, outcome, interval, pause) in table {
+            let intervals = Intervals {
+                normal: 2000 * MS,
+                fast: 2000 * MS,
+                queue: 500 * MS,
+                down: 5000 * MS,
+                space_failures,
+            };
+            let start = Instant::now();
+            let (mut schedule, end) =
+                (Schedule::new(intervals, start, 0.0, 0), start + 10_000 * MS);
+            schedule.begin(start);
+            schedule.end(end, outcome);
+            schedule.set_interval(interval);
+            assert_eq!(schedule.due() - end, pause, "{outcome:?}, {interval:?}");
+            schedule.request_now();
+            assert_eq!(schedule.due() - end, MIN_PAUSE);
         }
     }
 

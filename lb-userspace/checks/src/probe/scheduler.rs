@@ -359,7 +359,7 @@ impl Runner {
         let is_first = checked_server.last_result.is_none();
         let is_unchanged = checked_server.record_result(&report);
         let is_new = !is_unchanged || was_requested || checked_server.schedule.is_urgent();
-        checked_server.schedule.end(Instant::now());
+        checked_server.schedule.end(Instant::now(), report.outcome);
         let (pool, server) = checked_server.name.clone();
         self.schedule_next(id);
         let report = Event::Checked {
@@ -463,5 +463,6 @@ fn aborted_report(began: Instant, outcome: Outcome, why: String) -> CheckReport 
         began: began.into_std(),
         took: began.elapsed(),
         service: None,
+        only_service_port_fails: false,
     }
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lb_config::{CheckKind, Origin, Pool, Regex, Server, SessionState, Snat};
@@ -166,6 +167,11 @@ impl SessionAsker {
         }
     }
 
+    /// Returns true if the server has asked for the password in plain text, and has not got it.
+    pub fn was_denied_cleartext(&self) -> bool {
+        self.peer.was_denied_cleartext.load(Relaxed)
+    }
+
     /// Asks at once.
     ///
     /// # Errors
@@ -226,7 +232,9 @@ impl SessionAsker {
                 .find_map(|field| field.strip_prefix("addr="))?;
             let mut states = self.states.iter().rev();
             let state = states.find(|(_, regex)| regex.is_match(line.as_bytes()));
-            Some((client, state.map(|(&state, _)| state)))
+            // Before 7.4, Redis cannot confirm most sessions, so a pause would wait for them in vain.
+            let state = state.map_or(SessionState::Waiting, |(&state, _)| state);
+            Some((client, Some(state)))
         });
         let sessions = rows.chain(lines);
         sessions.map(|(client, state)| (client, state.unwrap_or(SessionState::Unknown)))
@@ -235,7 +243,7 @@ impl SessionAsker {
 
 #[cfg(test)]
 mod tests {
-    use SessionState::{Idle, Statement, Subscription, Transaction, Unknown};
+    use SessionState::{Idle, Statement, Subscription, Transaction, Waiting};
     use lb_config::Config;
 
     use super::*;
@@ -292,12 +300,14 @@ mod tests {
             ("N", "sub=0 psub=0 multi=0 watch=0", "exec", Idle),
             ("N", "sub=0 psub=0 multi=-1 watch=2", "get", Transaction),
             ("N", "sub=0 psub=0 multi=-1 watch=0", "hscan", Transaction),
-            ("N", "sub=0 psub=0 multi=-1", "get", Unknown),
+            ("N", "sub=0 psub=0 multi=-1", "get", Waiting),
             ("N", "sub=0 psub=0 multi=-1", "exec", Idle),
             ("N", "sub=0 psub=0 multi=-1", "watch", Transaction),
             ("d", "sub=0 psub=0 multi=-1", "get", Transaction),
             ("x", "sub=0 psub=0 multi=0 watch=0", "multi", Transaction),
-            ("b", "sub=0 psub=0 multi=-1 watch=0", "brpop", Statement),
+            ("b", "sub=0 psub=0 multi=-1 watch=0", "brpop", Waiting),
+            ("b", "sub=0 psub=0 multi=-1", "xreadgroup", Waiting),
+            ("b", "sub=0 psub=0 multi=-1 watch=0", "wait", Statement),
             ("S", "sub=0 psub=0 multi=-1 watch=0", "sync", Statement),
             (
                 "S",
@@ -306,8 +316,8 @@ mod tests {
                 Subscription,
             ),
             ("P", "sub=0 psub=1 multi=-1", "ping resp=2", Subscription),
-            ("P", "sub=1 psub=0 multi=-1 watch=0", "set resp=3", Unknown),
-            ("P", "sub=0 psub=0 ssub=1 multi=-1", "exec resp=3", Unknown),
+            ("P", "sub=1 psub=0 multi=-1 watch=0", "set resp=3", Waiting),
+            ("P", "sub=0 psub=0 ssub=1 multi=-1", "exec resp=3", Waiting),
             ("t", "sub=0 psub=0 ssub=0 multi=-1 watch=0", "get", Idle),
         ] {
             let line = format!(

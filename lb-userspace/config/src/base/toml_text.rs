@@ -1,8 +1,18 @@
-//! Writes tables as TOML: short tables inline, and long tables as sections.
+//! Writes the text of `lb.toml`, for `lb check --print`, `lb import` and `lb init`.
+//!
+//! Texts can come from servers and foreign files. So each string is read back as it was, and no text
+//! can end a comment.
 
 use serde::Serialize;
 use toml::{Table, Value};
 use toml_writer::{TomlKeyBuilder, TomlStringBuilder, TomlWrite as _};
+
+use super::text::is_unprintable;
+
+/// Starts an environment variable in a string.
+pub(crate) const VARIABLE_START: &str = "${env:";
+/// Is read as the text of [`VARIABLE_START`]: the variable without a name has the default `$`.
+const ESCAPED_VARIABLE_START: &str = "${env::-$}{env:";
 
 /// Maximum length of an inline table.
 const LINE_LENGTH_MAX: usize = 100;
@@ -26,36 +36,104 @@ fn remove_empty(table: &mut Table) {
     });
 }
 
-/// Returns the section `[name]` and the sections in it, separated by empty lines. For the top level
-/// of the file, `name` is empty.
-pub fn format_sections(name: &str, table: &Table) -> String {
-    // `[limits]` and `[pool.kv]` are always sections. `{ hex = "…" }` never is.
-    let is_section = |value: &Value| {
-        let is_long =
-            |table: &Table| table.len() > 1 && format_value(value).len() > LINE_LENGTH_MAX;
-        let table = value.as_table();
-        table.is_some_and(|table| !name.contains('.') || is_long(table))
-    };
-    let (inner, keys): (Vec<_>, Vec<_>) = table.iter().partition(|(_, value)| is_section(value));
-    let mut sections = Vec::new();
-    if !keys.is_empty() {
-        let heading = match name {
-            "" => String::new(),
-            name => format!("[{name}]\n"),
-        };
-        let lines = keys
-            .iter()
-            .map(|(key, value)| format_key(key, value) + "\n");
-        sections.push(heading + &lines.collect::<String>());
+/// The text of a file. The caller decides the order of its comments and keys.
+///
+/// A `path` names a table: `["pool", "kv"]` stands for `pool.kv`.
+#[derive(Debug, Default)]
+pub struct Writer(String);
+
+impl Writer {
+    /// Returns the text of [`Self::sections`].
+    pub fn format(path: &[&str], keys: &impl Serialize) -> String {
+        let mut writer = Self::default();
+        writer.sections(path, keys);
+        writer.finish()
     }
-    for (key, value) in inner {
-        let name = match name {
-            "" => quote_key(key),
-            name => format!("{name}.{}", quote_key(key)),
-        };
-        sections.extend(value.as_table().map(|table| format_sections(&name, table)));
+
+    /// Returns the text.
+    pub fn finish(self) -> String {
+        self.0
     }
-    sections.join("\n")
+
+    /// Adds an empty line, unless the file is empty or ends with one.
+    pub fn paragraph(&mut self) -> &mut Self {
+        if !self.0.is_empty() && !self.0.ends_with("\n\n") {
+            self.0.push('\n');
+        }
+        self
+    }
+
+    /// Adds each line of `text` as a comment.
+    pub fn comment(&mut self, text: &str) -> &mut Self {
+        for line in text.lines() {
+            self.0 += &format!("# {}\n", line.replace(is_unprintable, " ").trim_end());
+        }
+        self
+    }
+
+    /// Starts the section `[path]`.
+    pub fn heading(&mut self, path: &[&str]) -> &mut Self {
+        self.0 += &format!("[{}]\n", format_path(path));
+        self
+    }
+
+    /// Adds a line for the key at `path`, which is relative to the current section.
+    pub fn key(&mut self, path: &[&str], value: impl Into<Value>) -> &mut Self {
+        self.0 += &format!("{} = {}\n", format_path(path), format_value(&value.into()));
+        self
+    }
+
+    /// Adds a line for each of `keys`, in the table at `path` of the current section.
+    pub fn keys(&mut self, path: &[&str], keys: &impl Serialize) -> &mut Self {
+        for (key, value) in to_table(keys) {
+            self.key(&[path, &[&key]].concat(), value);
+        }
+        self
+    }
+
+    /// Adds the lines of [`Self::keys`] as comments, so that the operator can turn them on.
+    pub fn offer(&mut self, path: &[&str], keys: &impl Serialize) -> &mut Self {
+        self.comment(&Self::default().keys(path, keys).0)
+    }
+
+    /// Adds the section `[path]`. Its long tables become further sections. For the top level of the
+    /// file, `path` is empty.
+    pub fn sections(&mut self, path: &[&str], keys: &impl Serialize) -> &mut Self {
+        self.table(path, to_table(keys));
+        self
+    }
+
+    fn table(&mut self, path: &[&str], table: Table) {
+        // `[limits]` and `[pool.kv]` are always sections. `{ hex = "…" }` never is.
+        let is_section = |value: &Value| {
+            let is_long =
+                |table: &Table| table.len() > 1 && format_value(value).len() > LINE_LENGTH_MAX;
+            let table = value.as_table();
+            table.is_some_and(|table| path.len() < 2 || is_long(table))
+        };
+        let (inner, keys): (Vec<_>, Vec<_>) =
+            table.into_iter().partition(|(_, value)| is_section(value));
+        let mut is_first = keys.is_empty();
+        if !keys.is_empty() && !path.is_empty() {
+            self.heading(path);
+        }
+        for (key, value) in keys {
+            self.key(&[&key], value);
+        }
+        for (key, value) in inner {
+            // A comment before the first section stays next to it.
+            if !std::mem::take(&mut is_first) {
+                self.paragraph();
+            }
+            if let Value::Table(table) = value {
+                self.table(&[path, &[&key]].concat(), table);
+            }
+        }
+    }
+}
+
+fn format_path(path: &[&str]) -> String {
+    Vec::from_iter(path.iter().copied().map(quote_key)).join(".")
 }
 
 fn format_key(key: &str, value: &Value) -> String {
@@ -66,9 +144,10 @@ fn format_key(key: &str, value: &Value) -> String {
 pub fn format_value(value: &Value) -> String {
     match value {
         Value::String(text) => {
+            let text = text.replace(VARIABLE_START, ESCAPED_VARIABLE_START);
             let mut out = String::new();
             // Writing to a string cannot fail.
-            let _ = out.value(TomlStringBuilder::new(text).as_basic());
+            let _ = out.value(TomlStringBuilder::new(&text).as_basic());
             out
         }
         Value::Array(values) if values.iter().any(Value::is_table) => {
@@ -93,7 +172,7 @@ pub fn format_value(value: &Value) -> String {
 }
 
 /// Returns a key. Keys with special characters, such as a dot, get quotes.
-pub fn quote_key(key: &str) -> String {
+fn quote_key(key: &str) -> String {
     let mut out = String::new();
     // Writing to a string cannot fail.
     let _ = out.key(TomlKeyBuilder::new(key).as_default());
@@ -113,5 +192,16 @@ mod tests {
             assert_eq!(read, Some(original), "{line}");
         }
         assert_eq!(format_value(&"PING\r\n".into()), "\"PING\\r\\n\"");
+    }
+
+    #[test]
+    fn no_text_ends_a_comment() {
+        let mut file = Writer::default();
+        file.comment("a\nb = 1\rc = 2\u{85}d = 3");
+        file.offer(&["a.b"], &toml::toml! { list = [{ c = 1 }] });
+        let text = file.finish();
+        assert_eq!(text.parse(), Ok(Table::new()), "{text}");
+        let offer = text.split_once("3\n").unwrap().1.replace("# ", "");
+        assert_eq!(offer.parse(), Ok(toml::toml! { "a.b".list = [{ c = 1 }] }));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use optfield::optfield;
 use serde::Serialize;
 
 use super::condition::{Condition, JsonTest, Pattern};
@@ -11,6 +12,7 @@ use super::secrets::Secrets;
 use crate::words;
 
 /// A health check.
+#[optfield(pub CheckKeys, doc = "The keys that a file sets.", attrs = add(derive(Default)), field_doc, field_attrs)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Check {
     /// The request and the expected response.
@@ -40,7 +42,6 @@ pub struct Check {
     /// The HTTP path that exchanges the login for a token, as in etcd.
     pub login_path: Option<String>,
     /// True if an HTTP check keeps its connection for the next few checks.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keep_alive: bool,
     /// Whether checks begin with a header of the PROXY protocol. For the default, see
     /// [`Pool::check_proxy_version`](super::Pool::check_proxy_version).
@@ -371,6 +372,7 @@ pub struct AgentCheck {
 }
 
 /// Circuit breaker: a server with too many failed client connections gets no new ones.
+#[optfield(pub BreakerKeys, doc = "The keys that a file sets.", attrs = add(derive(Default)), field_doc, field_attrs)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Breaker {
     /// Number of errors within `error_window` that open the circuit.

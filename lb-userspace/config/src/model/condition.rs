@@ -2,8 +2,10 @@
 //!
 //! Patterns match bytes, because a response may be invalid UTF-8.
 
+use std::borrow::Cow;
+use std::collections::HashMap;
 use std::ops::Deref;
-use std::sync::OnceLock;
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError, Weak};
 
 use memchr::memmem;
 use regex::bytes;
@@ -16,7 +18,7 @@ use super::{AddressTest, Sender, print};
 #[derive(Clone, Debug, Serialize)]
 pub struct Regex {
     #[serde(serialize_with = "print::regex")]
-    regex: bytes::Regex,
+    regex: Arc<bytes::Regex>,
 }
 
 impl Regex {
@@ -24,13 +26,24 @@ impl Regex {
     /// any response.
     const SIZE_MAX: usize = 1 << 20;
 
-    /// Compiles a regular expression.
+    /// Compiles a regular expression, unless it is already in use. All pools of a system have the same
+    /// expressions, and those of MySQL take a megabyte.
     ///
     /// # Errors
     /// The text is not a regular expression, or the result is too large.
     pub fn new(text: &str) -> Result<Self, regex::Error> {
+        static IN_USE: LazyLock<Mutex<HashMap<String, Weak<bytes::Regex>>>> =
+            LazyLock::new(Mutex::default);
+        let mut in_use = IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(regex) = in_use.get(text).and_then(Weak::upgrade) {
+            return Ok(Self { regex });
+        }
         let mut builder = bytes::RegexBuilder::new(text);
-        let regex = builder.size_limit(Self::SIZE_MAX).build()?;
+        let regex = Arc::new(builder.size_limit(Self::SIZE_MAX).build()?);
+        if in_use.len() == in_use.capacity() {
+            in_use.retain(|_, regex| regex.strong_count() > 0);
+        }
+        in_use.insert(text.to_owned(), Arc::downgrade(&regex));
         Ok(Self { regex })
     }
 }
@@ -285,9 +298,9 @@ impl Extractor {
 }
 
 impl Extractor {
-    /// Like [`Self::extract`], but for numbers. If `0x` comes directly before the group of a
-    /// regular expression, it is included in the result. Values that are not numbers are also
-    /// returned, so that they can be reported.
+    /// Like [`Self::extract`], but for numbers. The result includes a `0x` directly before the group of
+    /// a regular expression, and the rest of a number with an exponent, such as `1.2e+06`, after it.
+    /// Values that are not numbers are also returned, so that they can be reported.
     #[must_use]
     pub fn extract_number(&self, answer: &ParsedResponse<'_>) -> Option<String> {
         match self {
@@ -301,12 +314,25 @@ impl Extractor {
                 let text = String::from_utf8_lossy(group.as_bytes());
                 let text_before = &answer.bytes[..group.start()];
                 let is_hexadecimal = text_before.ends_with(b"0x") || text_before.ends_with(b"0X");
-                let prefix = if is_hexadecimal { "0x" } else { "" };
-                Some(format!("{prefix}{text}"))
+                Some(match is_hexadecimal {
+                    true => format!("0x{text}"),
+                    false => format!("{text}{}", exponent_at(&answer.bytes[group.end()..])),
+                })
             }
             Self::NumberAfter { hex } => number_after(answer.bytes, hex),
         }
     }
+}
+
+/// Returns the fraction and the exponent with which `rest` starts. Prometheus writes each value from a
+/// million on in this way.
+fn exponent_at(rest: &[u8]) -> Cow<'_, str> {
+    static EXPONENT: LazyLock<bytes::Regex> = LazyLock::new(|| {
+        let pattern = r"^(?:\.[0-9]+[eE][+-]?|[eE][+-])[0-9]+";
+        bytes::Regex::new(pattern).expect("the pattern is valid")
+    });
+    let exponent = EXPONENT.find(rest);
+    String::from_utf8_lossy(exponent.map_or(&[], |found| found.as_bytes()))
 }
 
 /// Returns the number in the 8 bytes after `marker`, as text.
@@ -435,6 +461,15 @@ mod tests {
         for (answer, test, expected) in table {
             assert_eq!(test.matches(answer), expected, "{test:?} of {answer}");
         }
+    }
+
+    #[test]
+    fn equal_expressions_are_compiled_once_and_end_with_their_last_user() {
+        let [first, second] = [(); 2].map(|()| Regex::new("shared [0-9]+").unwrap());
+        assert!(Arc::ptr_eq(&first.regex, &second.regex));
+        let compiled = Arc::downgrade(&first.regex);
+        drop((first, second));
+        assert_eq!(compiled.strong_count(), 0);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use optfield::optfield;
 use serde::Serialize;
 
 use super::{HaproxySocket, LocalPath, Log, Mode, Peers, Pool, Service, Web, print};
@@ -12,6 +13,7 @@ use crate::base::name::{PoolName, ServiceName};
 use crate::words;
 
 /// The configuration of one agent.
+#[optfield(pub FileKeys, doc = "The keys that a file sets.", attrs = add(derive(Default)), field_doc, field_attrs)]
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Config {
     /// The network interfaces to attach to. If the file names none, see
@@ -26,8 +28,8 @@ pub struct Config {
     pub cgroup: LocalClients,
     /// The hook in the kernel that the program is attached to.
     pub hook: Hook,
-    /// Whether the host's firewall judges new connections. `None` bypasses it, with a warning.
-    pub firewall: Option<Firewall>,
+    /// Whether the host's firewall judges new connections.
+    pub firewall: Firewall,
     /// Whether the agent probes the kernel path to each server.
     pub path_check: bool,
     /// Which program adds the VIPs to the host.
@@ -57,7 +59,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns true if programs in other network namespaces may connect directly to a server.
+    /// Returns true if the file lets programs in other network namespaces connect directly to a server.
     pub fn steers_containers(&self) -> bool {
         let is_direct =
             |it: &Service| it.mode != Mode::Proxy && it.local_clients == LocalPath::Connect;
@@ -95,9 +97,10 @@ impl Config {
         !self.snat.addresses.is_empty() && self.snat.addresses.iter().all(is_vip)
     }
 
-    /// Returns true if the kernel program lets the host's firewall judge new connections.
+    /// Returns true if the kernel program lets the host's firewall judge new connections. Without
+    /// an interface, the program gets no packet, so its services need no port of the host.
     pub fn obeys_firewall(&self) -> bool {
-        self.firewall == Some(Firewall::Obey)
+        self.firewall == Firewall::Obey && !self.serves_only_local_clients()
     }
 
     /// Returns true if the proxy serves the connections to `service` that the kernel path cannot take.
@@ -197,8 +200,10 @@ words! {
 words! {
     /// Whether the host's firewall applies to the connections of the kernel program. It always applies
     /// to those of the proxy.
+    #[derive(Default)]
     pub enum Firewall {
         /// To the host, a service is like a listening socket.
+        #[default]
         Obey = "obey",
         /// The host does not see the connections.
         Bypass = "bypass",
@@ -231,6 +236,7 @@ words! {
 }
 
 /// The sizes of the kernel's connection tables. They cannot change while the maps exist.
+#[optfield(pub LimitKeys, doc = "The keys that a file sets.", attrs = add(derive(Default)), field_doc, field_attrs)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Limits {
     /// Open connections. If the table is full, new connections are rejected. No open connection is
@@ -293,6 +299,7 @@ impl Default for Timeouts {
 }
 
 /// The source addresses and ports of connections to the servers.
+#[optfield(pub SnatKeys, doc = "The keys that a file sets.", attrs = add(derive(Default)), field_doc, field_attrs)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Snat {
     /// The IPv4 and IPv6 source addresses, in the order of the configuration file. If there is none

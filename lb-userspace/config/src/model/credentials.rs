@@ -3,9 +3,10 @@
 //! The files that these keys name are read by `shell::checks::credentials`.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use http::header::{HeaderName, HeaderValue};
+use optfield::optfield;
 use serde::Serialize;
 
 use super::print;
@@ -23,6 +24,7 @@ pub const RESERVED_HEADERS: [&str; 5] = [
 ];
 
 /// TLS settings for connections to a server.
+#[optfield(pub TlsKeys, doc = "The keys that a file sets.", attrs = add(derive(Default)), field_doc, field_attrs)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Tls {
     /// The trusted CA certificates, as PEM. Defaults to the CAs that the host trusts.
@@ -39,7 +41,7 @@ pub struct Tls {
     /// Whether the server's certificate is verified. Default true.
     pub verify: bool,
     /// If false, a server that declines TLS is checked without it. Default true.
-    #[serde(skip_serializing_if = "Clone::clone")]
+    #[serde(skip_serializing_if = "print::is_true")]
     pub required: bool,
 }
 
@@ -78,9 +80,9 @@ pub struct Login {
     pub token_file: Option<FileReference>,
     /// The database to connect to.
     pub database: Option<String>,
-    /// Whether PostgreSQL gets the password in plain text without TLS, if it asks for that. With
-    /// `None`, it does, and `lb` warns.
-    pub allow_cleartext: Option<bool>,
+    /// Whether PostgreSQL gets the password in plain text without TLS, if it asks for that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_cleartext: bool,
 }
 
 impl Login {
@@ -140,6 +142,16 @@ pub struct FileReference {
     /// The byte offset of the path in the configuration, for error messages.
     #[serde(skip)]
     pub offset: usize,
+}
+
+impl From<&Path> for FileReference {
+    /// Returns a reference for a configuration that is not written yet.
+    fn from(path: &Path) -> Self {
+        Self {
+            path: path.to_owned(),
+            offset: 0,
+        }
+    }
 }
 
 impl PartialEq for FileReference {

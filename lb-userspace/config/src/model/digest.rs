@@ -1,4 +1,6 @@
 //! Digests of the parts of a configuration that must be equal on all balancers of `[peers]`.
+//!
+//! They cover the defaults, too, so only those of the same release can be compared.
 
 use std::collections::BTreeMap;
 
@@ -32,8 +34,7 @@ impl Config {
         if let Some(peers) = peers.filter(|peers| peers.active == ActiveBalancers::One) {
             peers.balancers.sort();
         }
-        let mut file = config.to_toml_table();
-        use_earlier_defaults(&mut file);
+        let file = config.to_toml_table();
         let mut digests = BTreeMap::new();
         let mut add = |name: String, value: Option<Value>, secrets: &Secrets| {
             let mut table = Table::from_iter(value.map(|value| ("part".to_owned(), value)));
@@ -67,46 +68,6 @@ impl Config {
     }
 }
 
-/// Writes the defaults as earlier releases did, so that an upgrade of one balancer changes no digest.
-/// `tests/digests.rs` fails if a new or changed default is missing here.
-fn use_earlier_defaults(file: &mut Table) {
-    let kinds = file
-        .iter_mut()
-        .filter(|(kind, _)| matches!(kind.as_str(), "pool" | "service"));
-    let parts = kinds
-        .filter_map(|(_, parts)| parts.as_table_mut())
-        .flat_map(Table::iter_mut);
-    for keys in parts.filter_map(|(_, part)| part.as_table_mut()) {
-        keys.retain(|key, value| {
-            !["sessions", "advice"].contains(&key)
-                && (key, value.as_str()) != ("quiet_time", Some("0s"))
-        });
-        for (key, value) in keys.iter_mut() {
-            match (key.as_str(), value.as_str()) {
-                ("quiet_time", Some("auto")) => *value = "50ms".into(),
-                ("check", _) => use_earlier_defaults_of_check(value),
-                ("on_change", Some("move-idle")) => *value = "move".into(),
-                _ => {}
-            }
-        }
-    }
-}
-
-fn use_earlier_defaults_of_check(check: &mut Value) {
-    /// What the last query of the system `postgresql` has gained since 0.6.0.
-    const NEW_CONDITION: &str = " WHERE status IS DISTINCT FROM 'connecting'";
-
-    let Some(keys) = check.as_table_mut() else {
-        return;
-    };
-    keys.remove("keep_alive");
-    keys.retain(|key, value| (key, value.as_bool()) != ("space_failures", Some(false)));
-    let queries = keys.get_mut("query").and_then(Value::as_array_mut);
-    if let Some(Value::String(query)) = queries.and_then(|queries| queries.last_mut()) {
-        *query = query.replace(NEW_CONDITION, "");
-    }
-}
-
 fn remove_files(table: &mut Table) {
     table.retain(|key, value| {
         !(FILE_KEYS.contains(&key) && value.as_str().is_some_and(|path| path.starts_with('/')))
@@ -116,7 +77,7 @@ fn remove_files(table: &mut Table) {
     inner.for_each(remove_files);
 }
 
-/// Returns the FNV-1a hash, which is the same in every release, unlike the hash of `std`.
+/// Returns the FNV-1a hash, which is the same in every build, unlike the hash of `std`.
 fn fnv1a(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
@@ -167,11 +128,34 @@ mod tests {
             ("\"any\"", "\"any\"\nretries = 1", &["service.s"]),
             ("10.0.0.2:80", "10.0.0.2:81", &["pool.p"]),
             ("\"OK\"", "\"OK\", space_failures = true", &["pool.p"]),
+            ("\"any\"", "\"any\"\nquiet_time = \"50ms\"", &["service.s"]),
             ("10.0.0.6", "10.0.0.7", &["peers"]),
         ] {
             assert_eq!(differences(FILE, from, to), expected, "{to}");
         }
         let first = format!("{FILE}algorithm = \"first\"");
         assert_eq!(differences(&first, &in_order, &swapped), ["pool.p"]);
+    }
+
+    #[test]
+    fn settings_for_readers_and_kept_connections_are_compared() {
+        let file = r#"
+            [pool.p]
+            system = "patroni"
+            server = "10.0.0.1"
+            check.keep_alive = true
+            [service.s]
+            listen = "10.0.0.9:80"
+            pool = "p"
+            route = "replicas"
+            on_change = "move"
+        "#;
+        for (from, to, expected) in [
+            ("\"move\"", "\"move-idle\"", "service.s"),
+            ("keep_alive = true", "keep_alive = false", "pool.p"),
+            ("check.", "sessions = false\ncheck.", "pool.p"),
+        ] {
+            assert_eq!(differences(file, from, to), [expected], "{to}");
+        }
     }
 }

@@ -1,5 +1,9 @@
 //! The types of a valid configuration, their defaults, and how they are printed.
+//!
+//! A field declares its key, for all programs that write a file. `optfield` derives types such as
+//! [`ServiceKeys`], in which each field is optional, for files that leave the other keys out.
 
+mod access;
 pub(crate) mod check;
 pub(crate) mod condition;
 pub(crate) mod config;
@@ -24,14 +28,19 @@ pub mod slot_count;
 pub(crate) mod system;
 pub(crate) mod web;
 
+pub use access::AccessRules;
 pub use check::{
-    AgentCheck, Breaker, Check, CheckKind, CheckType, InitState, Method, Observe, Protocol,
-    ServerCheck, StatusRange,
+    AgentCheck, Breaker, BreakerKeys, Check, CheckKeys, CheckKind, CheckType, InitState, Method,
+    Observe, Protocol, ServerCheck, StatusRange,
 };
 pub use condition::{Condition, Expected, Extractor, JsonTest, ParsedResponse, Pattern, Regex};
-pub use config::{Config, Firewall, Hook, Limits, LocalClients, OnStop, Snat, Timeouts, Vips};
+pub use config::{
+    Config, FileKeys, Firewall, Hook, LimitKeys, Limits, LocalClients, OnStop, Snat, SnatKeys,
+    Timeouts, Vips,
+};
 pub use credentials::{
-    FileReference, Header, HeaderSource, Login, Password, RESERVED_HEADERS, Tls, parse_header_value,
+    FileReference, Header, HeaderSource, Login, Password, RESERVED_HEADERS, Tls, TlsKeys,
+    parse_header_value,
 };
 pub use discover::{
     Discover, HostLookups, ListEntry, ListRequest, ListedMembers, MEMBERS_MAX, Member, MemberList,
@@ -43,7 +52,7 @@ pub use identity::IdentityCheck;
 pub use kubernetes::{KnownPods, Kubernetes, KubernetesService, Pod, PodPort};
 pub use log::{Facility, LineFormat, LineHeader, Log, LogOutput, LoggedConnections};
 pub use named_address::{AddressTest, NamedAddress, Sender, Whose};
-pub use peers::{ActiveBalancers, Delivery, Peers};
+pub use peers::{ActiveBalancers, Delivery, PeerKeys, Peers};
 pub use policy::{
     Access, AdminState, Algorithm, ConnectionAction, LocalPath, Mode, OnIdle, QueueWhen, Rate,
     RejectAction, Route, SourceLimits,
@@ -51,7 +60,7 @@ pub use policy::{
 pub use pool::{DnsAnswers, Drain, Origin, Pool, ProxyVersion, Server};
 pub use role::{Evidence, ReplicaTest, RoleCheck, RolePage, RoleRequest, RoleSource, Sentinel};
 pub use secrets::Secrets;
-pub use service::{Pause, QuietTime, Service};
+pub use service::{Pause, QuietTime, RULES_MAX, Service, ServiceKeys};
 pub use sessions::{SessionState, Sessions};
 pub use system::{Advice, InitHints, MemberSearch, System};
 pub use web::{Certificate, HaproxySocket, StatisticsPage, Web};

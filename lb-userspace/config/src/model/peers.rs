@@ -3,12 +3,14 @@
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use optfield::optfield;
 use serde::Serialize;
 
 use super::FileReference;
 use crate::words;
 
 /// The balancers. All use the same configuration file.
+#[optfield(pub PeerKeys, doc = "The keys that a file sets.", attrs = add(derive(Default)), field_doc, field_attrs)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Peers {
     /// One address of each balancer. Each balancer finds out which of them is its own.

@@ -187,10 +187,8 @@ words! {
 
 words! {
     /// How clients on the balancer's own host reach the servers.
-    #[derive(Default)]
     pub enum LocalPath {
         /// `connect()` gets the address of a server. Only clients that wait use the proxy.
-        #[default]
         Connect = "connect",
         /// Through the proxy, which tries another server or waits if the server does not answer.
         Proxy = "proxy",
@@ -220,8 +218,8 @@ pub struct Rate {
 impl ConnectionAction {
     /// Returns the default `on_change` for this route. Writes would fail on a former leader, so
     /// their connections are reset. Reads can continue, but the connection pool of a database client
-    /// would never leave the server by itself. Only a limit that the operator has written justifies
-    /// a reset of readers.
+    /// would never leave the server by itself. Only a limit that the operator has added or
+    /// tightened justifies a reset of readers.
     pub(crate) const fn default_on_change(
         route: Route,
         is_known_system: bool,

@@ -2,16 +2,14 @@
 //! gives the same configuration.
 //!
 //! The types derive `Serialize`, which prints each field as a key. The functions here print fields
-//! that have another form in TOML.
+//! that have another form in TOML. They also take an `Option`, for types such as `ServiceKeys`.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use http::header::HeaderValue;
-use ipnet::IpNet;
 use regex::bytes::Regex;
 use serde::{Serialize, Serializer};
 use toml::{Table, Value};
@@ -19,10 +17,10 @@ use toml::{Table, Value};
 use super::config::NO_CGROUP;
 use super::secrets::{HIDDEN, Secrets, hide_passwords, hide_query};
 use super::{
-    Access, Condition, Config, ConnectionAction, Header, LocalClients, LogOutput,
-    LoggedConnections, Pattern, Pool, RolePage, StatusRange, Tls,
+    Condition, Config, ConnectionAction, Header, LocalClients, LogOutput, LoggedConnections,
+    Pattern, Pool, RolePage, StatusRange, Tls,
 };
-use crate::base::toml_text::{format_sections, to_table};
+use crate::base::toml_text::{Writer, to_table};
 use crate::word::Word as _;
 
 /// Keys with data that checks send, which may contain a password.
@@ -30,7 +28,7 @@ const SENT_DATA: [&str; 4] = ["send", "agent_send", "post", "password"];
 
 impl fmt::Display for Config {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&format_sections("", &self.to_printed_table()))
+        out.write_str(&Writer::format(&[], &self.to_toml_table()))
     }
 }
 
@@ -38,30 +36,9 @@ impl Config {
     /// Formats the configuration for a bug report: `…` replaces headers, data that checks send,
     /// and the values of `variables`.
     pub(crate) fn to_toml_without_secrets(&self, variables: &Secrets) -> String {
-        let mut file = self.to_printed_table();
-        hide_secrets(&mut file, variables);
-        format_sections("", &file)
-    }
-
-    /// Returns the table in which a single pointer in `discover.list` is a string, and each service
-    /// has `on_down`. The digests keep their form, because balancers of different releases compare them.
-    fn to_printed_table(&self) -> Table {
         let mut file = self.to_toml_table();
-        for (name, pool) in &self.pools {
-            if let Some(discover) = &pool.discover
-                && let [pointer] = discover.list.as_slice()
-            {
-                file["pool"][name.as_str()]["discover"]["list"] = pointer.as_str().into();
-            }
-        }
-        let services = file.get_mut("service").and_then(Value::as_table_mut);
-        for (_, service) in services.into_iter().flatten() {
-            if let Some(keys) = service.as_table_mut() {
-                keys.entry("on_down")
-                    .or_insert(None::<ConnectionAction>.word().into());
-            }
-        }
-        file
+        hide_secrets(&mut file, variables);
+        Writer::format(&[], &file)
     }
 
     pub(super) fn to_toml_table(&self) -> Table {
@@ -74,6 +51,18 @@ impl Config {
                 if let Some(login) = &pool.check.login {
                     keys.insert("login".to_owned(), to_table(login).into());
                 }
+                if let Some(discover) = &pool.discover
+                    && let [pointer] = discover.list.as_slice()
+                {
+                    keys["discover"]["list"] = pointer.as_str().into();
+                }
+            }
+        }
+        let services = file.get_mut("service").and_then(Value::as_table_mut);
+        for (_, service) in services.into_iter().flatten() {
+            if let Some(keys) = service.as_table_mut() {
+                keys.entry("on_down")
+                    .or_insert(None::<ConnectionAction>.word().into());
             }
         }
         remove_unsupported_keys(&mut file);
@@ -141,12 +130,14 @@ fn server_rows(pool: &Pool) -> Value {
 fn remove_unsupported_keys(table: &mut Table) {
     let has = |key: &str, text: &str| table.get(key).and_then(Value::as_str) == Some(text);
     let has_path = table.contains_key("path");
+    let is_http = has("type", "http");
     let counts_errors = has("observe", "layer4");
     let uses_one_server = has("algorithm", "first");
     table.retain(|key, value| match key {
         // Pools and services can have the same names as these keys.
         _ if value.is_table() => true,
         "method" | "expect_status" => has_path,
+        "keep_alive" => is_http,
         "error_limit" | "error_window" | "open_time" => counts_errors,
         "failback" => uses_one_server,
         _ => true,
@@ -239,20 +230,30 @@ fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-pub(super) fn cgroup<S: Serializer>(clients: &LocalClients, out: S) -> Result<S::Ok, S::Error> {
-    let cgroup = match clients {
-        LocalClients::SameNetwork => None,
-        LocalClients::None => Some(NO_CGROUP),
-        LocalClients::Cgroup(path) => Some(path.as_str()),
+pub(super) fn is_true<'a>(value: impl Into<Option<&'a bool>>) -> bool {
+    value.into() == Some(&true)
+}
+
+pub(super) fn cgroup<'a, S: Serializer>(
+    clients: impl Into<Option<&'a LocalClients>>,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    let cgroup = match clients.into() {
+        None | Some(LocalClients::SameNetwork) => None,
+        Some(LocalClients::None) => Some(NO_CGROUP),
+        Some(LocalClients::Cgroup(path)) => Some(path.as_str()),
     };
     cgroup.serialize(out)
 }
 
-pub(super) fn port_range<S: Serializer>(
-    ports: &RangeInclusive<u16>,
+pub(super) fn port_range<'a, S: Serializer>(
+    ports: impl Into<Option<&'a RangeInclusive<u16>>>,
     out: S,
 ) -> Result<S::Ok, S::Error> {
-    out.collect_str(&format_args!("{}-{}", ports.start(), ports.end()))
+    let text = ports
+        .into()
+        .map(|ports| format!("{}-{}", ports.start(), ports.end()));
+    text.serialize(out)
 }
 
 /// Prints the port of an address.
@@ -308,24 +309,12 @@ pub(super) fn header_value<S: Serializer>(value: &HeaderValue, out: S) -> Result
     out.serialize_str(&String::from_utf8_lossy(value.as_bytes()))
 }
 
-pub(super) fn headers<S: Serializer>(headers: &[Header], out: S) -> Result<S::Ok, S::Error> {
-    out.collect_map(
-        headers
-            .iter()
-            .map(|header| (header.name.as_str(), &header.value)),
-    )
-}
-
-/// Prints the lists `allow` and `deny`.
-pub(super) fn rules<S: Serializer>(
-    rules: &BTreeMap<IpNet, Access>,
+pub(super) fn headers<'a, S: Serializer>(
+    headers: impl Into<Option<&'a Vec<Header>>>,
     out: S,
 ) -> Result<S::Ok, S::Error> {
-    let prefixes_with = |wanted: Access| -> Vec<&IpNet> {
-        let rules = rules.iter().filter(|(_, access)| **access == wanted);
-        rules.map(|(prefix, _)| prefix).collect()
-    };
-    out.collect_map([Access::Allow, Access::Deny].map(|access| (access, prefixes_with(access))))
+    let headers = headers.into().into_iter().flatten();
+    out.collect_map(headers.map(|header| (header.name.as_str(), &header.value)))
 }
 
 impl Serialize for StatusRange {

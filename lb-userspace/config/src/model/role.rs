@@ -1,5 +1,6 @@
 //! Types for the roles of servers.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use serde::{Serialize, Serializer};
@@ -61,6 +62,24 @@ pub struct RoleCheck {
 }
 
 impl RoleCheck {
+    /// Allowed values of `max_lag`. The unit depends on the servers: entries, bytes or seconds.
+    pub(crate) const LAG_RANGE: RangeInclusive<u64> = 0..=1 << 53;
+
+    /// Returns the check without a limit of lag, which does not change what an answer means.
+    #[must_use]
+    pub fn without_lag_limits(mut self) -> Self {
+        self.max_lag = None;
+        if let RoleSource::Paths {
+            replica: Some(page),
+            ..
+        } = &mut self.source
+            && let Some((path, _)) = split_lag_limit(&page.path)
+        {
+            page.path = path.to_owned();
+        }
+        self
+    }
+
     /// Returns true if the key `replica` is set.
     pub const fn finds_replicas(&self) -> bool {
         match &self.source {
@@ -96,6 +115,15 @@ impl RoleCheck {
             replica_tests: Vec::new(),
         }
     }
+}
+
+/// Splits a path such as Patroni's `/replica?lag=16MB` into `/replica` and the limit.
+pub(crate) fn split_lag_limit(path: &str) -> Option<(&str, u64)> {
+    let (path, limit) = path.split_once("?lag=")?;
+    let mut units = [("kB", 10), ("MB", 20), ("GB", 30)].into_iter();
+    let with_unit = units.find_map(|(unit, shift)| Some((limit.strip_suffix(unit)?, shift)));
+    let (number, shift) = with_unit.unwrap_or((limit, 0));
+    Some((path, number.parse::<u64>().ok()?.checked_mul(1 << shift)?))
 }
 
 /// A path that returns status 200 if the server has the role.

@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 use std::fmt;
+use std::ops::Range;
 use std::sync::LazyLock;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -238,6 +239,20 @@ pub fn hide_query(path: &str) -> String {
     format!("{start}?{}", shown.collect::<Vec<_>>().join("&"))
 }
 
+/// Returns the positions of the password in `SYSTEM://USER:PASSWORD@HOST`, where the system is optional,
+/// and of the values in the query that may be secrets.
+pub fn find_in_url(url: &str) -> Vec<Range<usize>> {
+    let range_of = |part: &str| {
+        let start = part.as_ptr().addr() - url.as_ptr().addr();
+        start..start + part.len()
+    };
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let login = rest.rsplit_once('@').map(|(login, _)| login);
+    let password = login.and_then(|login| Some(login.split_once(':')?.1));
+    let values = parameters(rest).filter_map(secret_value);
+    password.into_iter().chain(values).map(range_of).collect()
+}
+
 fn parameters(path: &str) -> impl Iterator<Item = &str> {
     let query = path.split_once('?').into_iter();
     query.flat_map(|(_, query)| query.split('&'))
@@ -314,5 +329,18 @@ mod tests {
         let path = "/health?token=abc&lag=16MB&verbose&standbyok=true&standbycode=200&pin=1234";
         let shown = "/health?token=…&lag=16MB&verbose&standbyok=true&standbycode=200&pin=…";
         assert_eq!(hide_query(path), shown);
+    }
+
+    #[test]
+    fn the_secrets_of_a_url_are_found() {
+        for (url, expected) in [
+            ("postgres://lb:a:b@c@db1:5432/app", &["a:b@c"][..]),
+            ("lb:secret@db1", &["secret"]),
+            ("raft://a:1,b:1/status?lag=5&token=abc", &["abc"]),
+            ("redis://lb@db1:6379", &[]),
+        ] {
+            let found = find_in_url(url).into_iter().map(|range| &url[range]);
+            assert_eq!(Vec::from_iter(found), expected);
+        }
     }
 }

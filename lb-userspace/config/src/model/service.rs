@@ -1,20 +1,21 @@
 //! Services: what clients connect to.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use optfield::optfield;
 use serde::{Serialize, Serializer};
 
 use super::{
-    Access, Algorithm, ConnectionAction, LocalPath, Mode, OnIdle, QueueWhen, RejectAction,
+    AccessRules, Algorithm, ConnectionAction, LocalPath, Mode, OnIdle, QueueWhen, RejectAction,
     ReplicaTest, Route, SourceLimits, print,
 };
 use crate::base::name::{PoolName, ServiceName};
 
 /// An address and port that clients connect to.
+#[optfield(pub ServiceKeys, doc = "The keys that a file sets.", attrs = add(derive(Default)), field_doc, field_attrs)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Service {
     /// The service's name: `kv-write` in `[service.kv-write]`.
@@ -48,7 +49,8 @@ pub struct Service {
     pub failback: bool,
     /// How packets are forwarded to the servers.
     pub mode: Mode,
-    /// How clients on this host reach the servers. Default `connect`.
+    /// How clients on this host reach the servers. Default `proxy`, or `connect` if there are no other
+    /// clients.
     pub local_clients: LocalPath,
     /// See [`Config::has_fallback`](super::Config::has_fallback). `None`: it depends on the mode.
     pub proxy_fallback: Option<bool>,
@@ -74,13 +76,11 @@ pub struct Service {
     pub retries: u8,
     /// Limits for each client address.
     pub source: SourceLimits,
-    /// Which clients may connect. The longest matching prefix decides. All prefixes have the
-    /// address family of the service.
-    #[serde(flatten, serialize_with = "print::rules")]
-    pub rules: BTreeMap<IpNet, Access>,
+    /// Which clients may connect.
+    #[serde(flatten)]
+    pub rules: AccessRules,
     /// Connections from these networks must begin with a header of the PROXY protocol, which names
     /// the client. All other connections are from ordinary clients.
-    #[serde(skip_serializing_if = "<[IpNet]>::is_empty")]
     pub accept_proxy: Vec<IpNet>,
     /// What happens to connections to a server that no longer has the role for the route. See
     /// `ConnectionAction::default_on_change`.
@@ -93,10 +93,13 @@ pub struct Service {
     pub drain_timeout: Duration,
     /// When a draining connection is closed before its deadline.
     pub quiet_time: QuietTime,
-    /// A connection expires if it has no packets for this time. Default 350 s, as in other network
-    /// load balancers.
+    /// A connection expires if it has no packets for this time.
     #[serde(serialize_with = "print::duration")]
     pub idle_timeout: Duration,
+    /// Replaces `idle_timeout` in the kernel path while there is little room for new connections. It
+    /// is never longer.
+    #[serde(serialize_with = "print::duration")]
+    pub min_idle_timeout: Duration,
     /// What happens to an expired connection. Default `reset`.
     pub on_idle: OnIdle,
     /// The pause that an operator has set at run time, or `None` if the service is not paused.
@@ -106,7 +109,10 @@ pub struct Service {
 
 impl Service {
     /// Default of `idle_timeout`.
-    pub const IDLE_TIMEOUT: Duration = Duration::from_secs(350);
+    pub const IDLE_TIMEOUT: Duration = Duration::from_hours(24);
+
+    /// Default of `min_idle_timeout`: the idle timeout of other network load balancers.
+    pub const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(350);
 
     /// Default of `drain_timeout`.
     pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -139,17 +145,6 @@ impl Service {
         let port = self.server_port.unwrap_or(address.port());
         SocketAddr::new(address.ip(), port)
     }
-
-    /// Returns the access of clients that match no rule: denied if any rule allows a prefix, else
-    /// allowed. `None` if there are no rules.
-    pub fn default_access(&self) -> Option<Access> {
-        let mut rules = self.rules.values();
-        let default = match rules.any(|&access| access == Access::Allow) {
-            true => Access::Deny,
-            false => Access::Allow,
-        };
-        (!self.rules.is_empty()).then_some(default)
-    }
 }
 
 /// When a draining connection is closed before its deadline.
@@ -179,7 +174,7 @@ impl Serialize for QuietTime {
 }
 
 /// Maximum number of `allow` and `deny` prefixes of all services together.
-pub(crate) const RULES_MAX: usize = 1024;
+pub const RULES_MAX: usize = 1024;
 
 /// The pause of a service. New connections wait until it ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,6 +15,8 @@ words! {
         Idle = "idle",
         /// The server does not say.
         Unknown = "unknown",
+        /// It waits for data, and can write afterwards. A pause closes it; otherwise, it is like `Unknown`.
+        Waiting = "waiting",
         /// It waits for messages.
         Subscription = "subscription",
         /// It holds a lock.
@@ -64,6 +66,20 @@ impl Sessions {
 }
 
 impl Pool {
+    /// Returns true if the leader still acknowledges writes after a switchover has promoted its
+    /// successor, and then loses them. Redis and Valkey do.
+    pub fn loses_writes_in_switchover(&self) -> bool {
+        let asks_redis = match &self.check.kind {
+            // The usual check of HAProxy, as `lb import` converts it.
+            CheckKind::Tcp { send, .. } => {
+                let send = String::from_utf8_lossy(send).to_ascii_lowercase();
+                self.role.is_some() && send.lines().any(|line| line.starts_with("info"))
+            }
+            kind => kind.protocol() == Some(Protocol::Redis),
+        };
+        asks_redis || (self.sessions.iter()).any(|sessions| sessions.protocol == Protocol::Redis)
+    }
+
     /// Returns the question for the sessions, in the form of a check.
     ///
     /// # Errors
@@ -77,7 +93,7 @@ impl Pool {
             // This password was written for another port, so it is never sent in plain text.
             let login = self.check.login.iter().find(|it| it.token_file.is_none());
             let login = login.map(|login| Login {
-                allow_cleartext: Some(false),
+                allow_cleartext: false,
                 ..login.clone()
             });
             // The server would log each attempt with a guessed user.

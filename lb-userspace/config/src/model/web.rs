@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
+use super::credentials::FileReference;
 use super::print;
 
 /// Settings of the port for metrics, the web page and the API.
@@ -18,7 +19,7 @@ pub struct Web {
     pub hosts: Vec<String>,
     /// The file with the token. The token is required for changes, and for reads from other hosts.
     /// If this is `None`, changes are disabled.
-    pub token_file: Option<PathBuf>,
+    pub token_file: Option<FileReference>,
     /// The certificate, or `None` for plain HTTP.
     #[serde(flatten)]
     pub certificate: Option<Certificate>,
@@ -65,9 +66,9 @@ pub struct HaproxySocket {
 pub struct Certificate {
     /// The certificate and its intermediate certificates.
     #[serde(rename = "certificate")]
-    pub chain: PathBuf,
+    pub chain: FileReference,
     /// The private key.
-    pub key: PathBuf,
+    pub key: FileReference,
 }
 
 impl Web {

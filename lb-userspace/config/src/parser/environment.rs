@@ -12,6 +12,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::problem::Problems;
+use crate::base::toml_text::VARIABLE_START as START;
 use crate::model::Secrets;
 
 /// The values that have replaced variables, by the position of their string in the file.
@@ -78,8 +79,6 @@ pub(crate) fn replace_variables(
     }
     values
 }
-
-const START: &str = "${env:";
 
 /// Returns `text` with each variable replaced by its value. Adds the values to `used`.
 fn expand_variables(
@@ -165,8 +164,16 @@ mod tests {
     }
 
     #[test]
-    fn a_default_can_escape_a_variable_as_the_upgrade_guide_says() {
-        assert_eq!(replace("${env::-$}{env:VIP}").as_deref(), Ok("${env:VIP}"));
+    fn a_written_text_never_becomes_a_variable() {
+        for text in [
+            "${env:VIP}",
+            "$${env:${env:VIP}}",
+            "${env:",
+            "${env::-$}{env:VIP}",
+        ] {
+            let written = crate::toml_text::format_value(&text.into());
+            assert_eq!(replace(written.trim_matches('"')).as_deref(), Ok(text));
+        }
     }
 
     #[test]

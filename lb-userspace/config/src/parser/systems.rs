@@ -12,7 +12,8 @@ use toml::de::{DeTable, DeValue};
 
 use super::problem::{Problems, line_and_column, suggest_word};
 use super::{limits, value};
-use crate::model::{Evidence, System};
+use crate::model::role::split_lag_limit;
+use crate::model::{Evidence, RoleCheck, System};
 
 /// The tables of a pool in which single keys replace those of the system. Any other value replaces
 /// the system's value as a whole, so that two conditions are never mixed.
@@ -87,6 +88,7 @@ impl Systems {
                 role.remove("replica");
             }
             limit_fast_interval(pool, &span);
+            raise_lag_limit(pool, file, &span);
             if has_own_list {
                 pool.remove("discover");
             }
@@ -107,6 +109,16 @@ impl Systems {
             match defaults.as_mut().map(Spanned::get_mut) {
                 Some(DeValue::Table(table)) => add_defaults(table, file.get("service"), span, &[]),
                 _ => defaults = file.get("service").cloned(),
+            }
+            if let Some(timeout) = service.get("idle_timeout")
+                && !service.contains_key("min_idle_timeout")
+                && let Some(defaults) = defaults.as_mut().and_then(as_table_mut)
+            {
+                // A timeout in the file always applies, and `false` removes the system's timeout.
+                let had_minimum = defaults.remove("min_idle_timeout").is_some();
+                if had_minimum && timeout.get_ref().as_bool() == Some(false) {
+                    service.remove("idle_timeout");
+                }
             }
             add_defaults(service, defaults.as_ref(), span, &[]);
         }
@@ -156,6 +168,30 @@ fn limit_fast_interval(pool: &mut DeTable<'_>, system_span: &Range<usize>) {
     {
         *fast = copy_to(interval.get_ref(), system_span);
     }
+}
+
+/// Lets a `role.max_lag` above the limit of the system replace that limit, also in the system's path
+/// for replicas. The key then gets the system's position, so that it does not change `on_change`.
+fn raise_lag_limit(
+    pool: &mut DeTable<'_>,
+    system: &DeValue<'_>,
+    system_span: &Range<usize>,
+) -> Option<()> {
+    let role = pool.get_mut("role").and_then(as_table_mut)?;
+    let parse = value::number(RoleCheck::LAG_RANGE);
+    let max_lag = role.get("max_lag")?.get_ref().clone();
+    let own: u64 = parse(&max_lag).ok()?;
+    let defaults = system.get("pool")?.get_ref().get("role")?.get_ref();
+    if let Some(limit) = defaults.get("max_lag") {
+        parse(limit.get_ref()).ok().filter(|&limit| own > limit)?;
+    } else {
+        let replica = role.get_mut("replica");
+        let replica = replica.filter(|it| it.span() == *system_span)?;
+        let (path, _) = split_lag_limit(replica.get_ref().as_str()?).filter(|it| own > it.1)?;
+        *replica.get_mut() = DeValue::String(format!("{path}?lag={own}").into());
+    }
+    *role.get_mut("max_lag")? = copy_to(&max_lag, system_span);
+    Some(())
 }
 
 fn read_system(path: &str) -> Result<System, String> {

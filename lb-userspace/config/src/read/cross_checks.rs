@@ -171,11 +171,16 @@ impl ParsedFile<'_> {
         problems.report(&listen.span(), reason);
     }
 
+    /// Returns true if the file has a cgroup, and needs no interface.
+    pub(super) fn are_clients_local(&self) -> bool {
+        let mut listeners = self.services().flat_map(|service| &service.listen);
+        let has_wildcard = listeners.any(|listen| listen.get_ref().ip().is_unspecified());
+        self.cgroup.cgroup().is_some() && !self.has_interfaces && !has_wildcard
+    }
+
     fn check_servers(&self, listeners: &BTreeMap<SocketAddr, &ServiceName>, problems: &Problems) {
-        let has_wildcard = listeners.keys().any(|listen| listen.ip().is_unspecified());
         // Only processes on this host can reach a loopback address.
-        let are_clients_local =
-            self.cgroup.cgroup().is_some() && !self.has_interfaces && !has_wildcard;
+        let are_clients_local = self.are_clients_local();
         let pools_with = |is_proxied: bool| -> BTreeSet<&PoolName> {
             let services = self.services();
             let services = services.filter(|service| (service.mode == Mode::Proxy) == is_proxied);
@@ -283,7 +288,8 @@ impl ParsedFile<'_> {
             let count =
                 |parsed: &ParsedPool| parsed.pool.servers.len() + parsed.pool.host_servers.len();
             targets += (self.pool_of(service).map_or(0, count) * listener_count) as u64;
-            rules += (service.rules.len() + service.accept_proxy.len()) * listener_count;
+            let private = usize::from(service.allows_private) * crate::AccessRules::PRIVATE_COUNT;
+            rules += (private + service.rules.len() + service.accept_proxy.len()) * listener_count;
             // Target ID 0 is reserved.
             let limits = [
                 ("services", services, ServiceId::CAPACITY),

@@ -19,7 +19,8 @@ use super::{listen, log, peers, pool, service, web};
 use crate::base::name::{PoolName, ServiceName, check_name};
 use crate::model::config::{CONNECTIONS_RANGE, MAX_CONNECTIONS_RANGE};
 use crate::model::{
-    ActiveBalancers, Config, Hook, Limits, LocalClients, Mode, Peers, Snat, Timeouts,
+    ActiveBalancers, Config, Firewall, Hook, Limits, LocalClients, LocalPath, Mode, Peers, Snat,
+    Timeouts,
 };
 use crate::parser::environment::Values;
 use crate::parser::fields::{Fields, NamedTable};
@@ -35,6 +36,9 @@ const TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duratio
 const SNAT_ADDRESSES_MAX: usize = 64;
 
 impl Config {
+    /// The key with which `lb import` makes its result invalid, if it has dropped an access rule.
+    pub const DROPPED_RULES_KEY: &str = "dropped_access_rules";
+
     /// Reads and validates the file at `path`.
     ///
     /// # Errors
@@ -186,10 +190,15 @@ fn utf8_problem(error: &std::string::FromUtf8Error) -> Problem {
 
 fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Option<Config> {
     let mut fields = Fields::from_table(document, 0..0, "the file", problems);
+    if fields.peek(Config::DROPPED_RULES_KEY).is_some() {
+        let reason = "`lb import` could not convert these rules, so other clients could connect; \
+                      replace them with allow, deny or a firewall, and then remove this line";
+        fields.report_unsupported_keys(&[Config::DROPPED_RULES_KEY], reason);
+    }
     let interfaces = read_interfaces(&mut fields);
     let cgroup = fields.read("cgroup", value::cgroup).unwrap_or_default();
     let hook = fields.read("hook", value::word);
-    let firewall = fields.read("firewall", value::word);
+    let firewall = fields.read("firewall", value::word).unwrap_or_default();
     let path_check = fields.read("path_check", value::boolean).unwrap_or(true);
     let vips = fields.read("vips", value::word).unwrap_or_default();
     let on_stop = fields.read("on_stop", value::word).unwrap_or_default();
@@ -208,7 +217,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     let haproxy_socket = haproxy_socket.map(web::read_haproxy_socket);
     let pools = fields.named_tables("pool").map(read_pools);
     let services = fields.named_tables("service");
-    let is_obeyed = firewall == Some(crate::model::Firewall::Obey);
+    let is_obeyed = firewall == Firewall::Obey;
     let mut services = services.map(|tables| read_services(tables, pools.as_ref(), is_obeyed));
     if hook == Some(Hook::None) {
         report_kernel_features(&mut fields, &cgroup);
@@ -248,7 +257,11 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     fields.report_unknown_keys();
     parsed.check(problems);
 
-    let (mut pools, services) = (parsed.pools?, parsed.services?);
+    let are_clients_local = parsed.are_clients_local();
+    let (mut pools, mut services) = (parsed.pools?, parsed.services?);
+    if are_clients_local {
+        connect_directly_by_default(&mut services);
+    }
     collect_replica_tests(&mut pools, &services);
     let (pools, services) = (pools.into_iter(), services.into_values());
     Some(Config {
@@ -276,6 +289,16 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
             .map(|service| (service.name.clone(), service))
             .collect(),
     })
+}
+
+/// Sets the default of `local_clients` for a file without an interface. Such an agent often runs in a
+/// pod, and the next pod cannot take over the connections of the proxy.
+fn connect_directly_by_default(services: &mut BTreeMap<ServiceName, ParsedService>) {
+    for parsed in services.values_mut() {
+        for service in &mut parsed.services {
+            service.local_clients = parsed.local_clients.unwrap_or(LocalPath::Connect);
+        }
+    }
 }
 
 /// Reports the keys that have no meaning without a program in the kernel.

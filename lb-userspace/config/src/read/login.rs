@@ -15,7 +15,7 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Login {
             .map(file_reference),
         token_file: (fields.read_spanned("token_file", value::parse_path)).map(file_reference),
         database: fields.read("database", parse_line),
-        allow_cleartext: fields.read("allow_cleartext", value::boolean),
+        allow_cleartext: fields.read("allow_cleartext", value::boolean) == Some(true),
     };
     if check.kind.protocol() != Some(Protocol::Postgresql) {
         fields.report_unsupported_keys(&["allow_cleartext"], "only for PostgreSQL; remove it");

@@ -26,7 +26,7 @@ pub(super) struct ParsedPool {
     pub(super) pool: Pool,
     pub(super) role_key: RoleTable,
     pub(super) has_system: bool,
-    /// True if the file itself has `role.max_lag`, and not only the system.
+    /// True if the file has a `role.max_lag` that does not merely raise the limit of its system.
     pub(super) has_own_max_lag: bool,
     /// The position of each server's address in the file, in the order of `pool.servers`.
     pub(super) address_spans: Vec<Range<usize>>,

@@ -1,7 +1,5 @@
 //! Reads `role` of `[pool.NAME]`: how the servers report their role.
 
-use std::ops::RangeInclusive;
-
 use toml::Spanned;
 use toml::de::DeValue;
 
@@ -13,9 +11,6 @@ use crate::model::{
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
-
-/// Allowed values of `max_lag`. The unit depends on the servers: entries, bytes or seconds.
-const LAG_RANGE: RangeInclusive<u64> = 0..=1 << 53;
 
 const ONLY_FOR_REDIS: &str = "only for Redis; set type = \"redis\" in check";
 
@@ -38,7 +33,7 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
     let node = read_extractor(&mut fields, "node");
     let lag = read_extractor(&mut fields, "lag");
     let position = read_extractor(&mut fields, "position");
-    let max_lag = fields.read("max_lag", value::number(LAG_RANGE));
+    let max_lag = fields.read("max_lag", value::number(RoleCheck::LAG_RANGE));
     let watch = fields.read("watch", value::path);
     let sentinel = fields.read("sentinel", parse_sentinel).flatten();
     let source = leader.zip(replica).and_then(|tests| match check.kind {

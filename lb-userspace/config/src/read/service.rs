@@ -17,8 +17,8 @@ use crate::base::name::{PoolName, ServiceName};
 use crate::model::config::MAX_CONNECTIONS_RANGE;
 use crate::model::service::RULES_MAX;
 use crate::model::{
-    Access, Algorithm, ConnectionAction, Mode, OnIdle, QuietTime, Rate, ReplicaTest, Route,
-    Service, SourceLimits,
+    Access, AccessRules, Algorithm, ConnectionAction, LocalPath, Mode, OnIdle, QuietTime, Rate,
+    ReplicaTest, Route, Service, SourceLimits,
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
@@ -50,10 +50,12 @@ pub(super) struct ParsedService {
     pub(super) route: Option<Spanned<Route>>,
     pub(super) replica: Option<Spanned<Arc<ReplicaTest>>>,
     pub(super) mode: Mode,
+    pub(super) local_clients: Option<LocalPath>,
     /// True if a listener gets the mode `proxy` if a server has another address family.
     pub(super) proxies_other_family: bool,
     /// The prefixes of `allow`, then those of `deny`, each in the order of the file.
     pub(super) rules: Vec<(Spanned<IpNet>, Access)>,
+    pub(super) allows_private: bool,
     pub(super) accept_proxy: Vec<Spanned<IpNet>>,
     /// One service per listener. Empty if a required key is missing.
     pub(super) services: Vec<Service>,
@@ -82,9 +84,7 @@ pub(super) fn read(
     let (algorithm, affinity) = read_algorithm(&mut fields);
     let failback = read_failback(&mut fields, algorithm);
     let mode = fields.read("mode", value::word).unwrap_or_default();
-    let local_clients = fields
-        .read("local_clients", value::word)
-        .unwrap_or_default();
+    let local_clients = fields.read("local_clients", value::word);
     let proxy_fallback = fields.read("proxy_fallback", value::boolean);
     let proxies_other_family = obeys_firewall && mode == Mode::Nat && proxy_fallback != Some(false);
     let max_connections = fields.read("max_connections", value::number(MAX_CONNECTIONS_RANGE));
@@ -97,13 +97,13 @@ pub(super) fn read(
     let retries = fields.read("retries", value::number(0..=Service::RETRIES));
     let source = fields.table("source", format!("source of service \"{name}\""));
     let source = source.map(|source| read_source(source));
-    let rules = read_rules(&mut fields);
+    let (rules, allows_private) = read_rules(&mut fields);
     let accept_proxy = fields.read_list("accept_proxy", value::prefix);
     let on_change = fields.read("on_change", value::word);
     let on_down = fields.read("on_down", value::word).flatten();
     let drain_timeout = fields.read("drain_timeout", value::duration(DRAIN_TIMEOUT_RANGE));
     let quiet_time = fields.read("quiet_time", parse_quiet_time);
-    let idle_timeout = fields.read("idle_timeout", value::duration(IDLE_TIMEOUT_RANGE));
+    let (idle_timeout, min_idle_timeout) = read_idle_timeouts(&mut fields, mode);
     let on_idle = fields.read("on_idle", value::word);
     fields.report_unknown_keys();
     let has_system = parsed_pool.is_some_and(|parsed| parsed.has_system);
@@ -134,7 +134,7 @@ pub(super) fn read(
             affinity,
             failback,
             mode: if is_proxied { Mode::Proxy } else { mode },
-            local_clients,
+            local_clients: local_clients.unwrap_or(LocalPath::Proxy),
             proxy_fallback,
             max_connections,
             on_no_target,
@@ -145,9 +145,12 @@ pub(super) fn read(
             max_queue: max_queue.unwrap_or(Service::MAX_QUEUE),
             retries: retries.unwrap_or(Service::RETRIES),
             source: source.unwrap_or_default(),
-            rules: rules
-                .map(|(prefix, access)| (*prefix.get_ref(), *access))
-                .collect(),
+            rules: AccessRules {
+                prefixes: rules
+                    .map(|(prefix, access)| (*prefix.get_ref(), *access))
+                    .collect(),
+                allows_private,
+            },
             accept_proxy: accept_proxy
                 .iter()
                 .take(RULES_MAX / listener_count)
@@ -164,7 +167,8 @@ pub(super) fn read(
                 true => QuietTime::Auto,
                 false => QuietTime::Off,
             }),
-            idle_timeout: idle_timeout.unwrap_or(Service::IDLE_TIMEOUT),
+            idle_timeout,
+            min_idle_timeout,
             on_idle: on_idle.unwrap_or(OnIdle::Reset),
             pause: None,
         })
@@ -180,10 +184,27 @@ pub(super) fn read(
         route,
         replica,
         mode,
+        local_clients,
         proxies_other_family,
         rules,
+        allows_private,
         accept_proxy,
     }
+}
+
+/// Reads `idle_timeout` and `min_idle_timeout`.
+fn read_idle_timeouts(fields: &mut Fields<'_>, mode: Mode) -> (Duration, Duration) {
+    let timeout = fields.read("idle_timeout", value::duration(IDLE_TIMEOUT_RANGE));
+    let longest = timeout.unwrap_or(*IDLE_TIMEOUT_RANGE.end());
+    let range = *IDLE_TIMEOUT_RANGE.start()..=longest;
+    let min = fields.read("min_idle_timeout", value::duration(range));
+    let min = min.or(timeout).unwrap_or(Service::MIN_IDLE_TIMEOUT);
+    let default = match mode {
+        // Only the timeout removes a connection that the server has closed.
+        Mode::Dsr | Mode::Ipip => min,
+        Mode::Nat | Mode::Local | Mode::Proxy => Service::IDLE_TIMEOUT.max(min),
+    };
+    (timeout.unwrap_or(default), min)
 }
 
 /// Reads `route`, which is optional if the pool only allows `any`. A system can offer other routes
@@ -297,11 +318,22 @@ fn read_source(mut fields: Fields<'_>) -> SourceLimits {
     }
 }
 
-fn read_rules(fields: &mut Fields<'_>) -> Vec<(Spanned<IpNet>, Access)> {
+/// Returns the prefixes of `allow` and `deny`, and whether `allow` has the word `private`.
+fn read_rules(fields: &mut Fields<'_>) -> (Vec<(Spanned<IpNet>, Access)>, bool) {
+    let mut allows_private = false;
     let mut rules: Vec<(Spanned<IpNet>, Access)> = Vec::new();
     let mut seen: BTreeMap<IpNet, Access> = BTreeMap::new();
     for (key, access) in [("allow", Access::Allow), ("deny", Access::Deny)] {
-        for prefix in fields.read_list(key, value::prefix) {
+        let parse = |value: &DeValue<'_>| match value.as_str() {
+            Some(AccessRules::PRIVATE) if access == Access::Allow => Ok(None),
+            _ => value::prefix(value).map(Some),
+        };
+        for entry in fields.read_list(key, parse) {
+            let Some(prefix) = *entry.get_ref() else {
+                allows_private = true;
+                continue;
+            };
+            let prefix = Spanned::new(entry.span(), prefix);
             if let Some(earlier_access) = seen.insert(*prefix.get_ref(), access) {
                 let conflict = if earlier_access == access {
                     "a duplicate"
@@ -314,5 +346,5 @@ fn read_rules(fields: &mut Fields<'_>) -> Vec<(Spanned<IpNet>, Access)> {
             rules.push((prefix, access));
         }
     }
-    rules
+    (rules, allows_private)
 }

@@ -5,13 +5,13 @@ use toml::{Table, toml};
 use super::pool;
 use crate::model::Pool;
 use crate::parser::fields::Fields;
+use crate::parser::limits;
 use crate::parser::problem::{Problem, Problems};
 use crate::parser::systems::Systems;
-use crate::parser::{environment, limits};
 
 impl Pool {
     /// Validates the keys of a pool, and adds the defaults of its system. The rules that concern
-    /// services do not apply.
+    /// services do not apply. No variable is replaced, because the texts can come from a server.
     ///
     /// # Errors
     /// All problems.
@@ -23,8 +23,6 @@ impl Pool {
         // Declared before the document, which borrows from it.
         let systems;
         let (mut document, _) = limits::parse_toml(&text);
-        let variable = |name: &str| std::env::var(name).ok();
-        let values = environment::replace_variables(document.get_mut(), &variable, &problems);
         systems = Systems::load(document.get_ref(), &problems);
         systems.expand(document.get_mut());
         let mut fields = Fields::from_table(document.get_ref(), 0..0, "the file", &problems);
@@ -33,7 +31,6 @@ impl Pool {
         match parsed {
             Some(parsed) if problems.is_empty() => Ok(parsed.pool),
             _ => {
-                values.hide_in(&problems);
                 systems.explain_in(&problems);
                 Err(problems.into_sorted(&text))
             }

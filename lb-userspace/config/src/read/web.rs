@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use toml::Spanned;
 use toml::de::DeValue;
 
+use super::credentials::file_reference;
 use crate::base::address::explain_invalid_socket_address;
 use crate::base::name::ServiceName;
 use crate::model::{Certificate, HaproxySocket, Web};
@@ -23,16 +24,16 @@ pub(super) struct ParsedWeb {
 pub(super) fn read(mut fields: Fields<'_>) -> ParsedWeb {
     let listen = fields.read_spanned("listen", parse_listener);
     let hosts = fields.read_list("hosts", parse_host);
-    let token_file = fields.read("token_file", parse_path);
-    let chain = fields.read("certificate", parse_path);
+    let token_file = fields.read_spanned("token_file", parse_path);
+    let chain = fields.read_spanned("certificate", parse_path);
     let key = fields.read_spanned("key", parse_path);
     if let (Some(key), false) = (&key, fields.has_similar_key("certificate")) {
         let reason = "key: the certificate is missing; add certificate = \"FILE\"";
         fields.report(&key.span(), reason);
     }
     fields.report_unknown_keys();
-    let certificate = chain.map(|chain| Certificate {
-        key: key.map_or_else(|| chain.clone(), Spanned::into_inner),
+    let certificate = chain.map(file_reference).map(|chain| Certificate {
+        key: key.map_or_else(|| chain.clone(), file_reference),
         chain,
     });
     let web = Web {
@@ -40,7 +41,7 @@ pub(super) fn read(mut fields: Fields<'_>) -> ParsedWeb {
             .as_ref()
             .map_or(Some(Web::LISTEN), |listen| *listen.get_ref()),
         hosts: hosts.into_iter().map(Spanned::into_inner).collect(),
-        token_file,
+        token_file: token_file.map(file_reference),
         certificate,
         ..Web::default()
     };

@@ -6,5 +6,6 @@ pub mod command;
 pub mod command_log;
 pub mod overrides;
 pub mod pauses;
-pub mod renames;
+mod private_clients;
+pub(crate) mod renames;
 pub(crate) mod wildcards;

@@ -162,8 +162,13 @@ impl Overrides {
                 } else {
                     check_weight(weight)?
                 };
-                self.change_server(file, clock, (pool, server), |server_override| {
-                    server_override.weight = Some(weight)
+                let name = (pool, server);
+                let is_configured = find_server(file, &name).is_ok_and(|it| it.weight == weight);
+                self.change_server(file, clock, name, |server_override| {
+                    // `file` has a server that was added by its host name, with the weight of its
+                    // override.
+                    let differs = !is_configured || server_override.presence.is_some();
+                    server_override.weight = differs.then_some(weight)
                 })
             }
             Change::State {

@@ -7,7 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 
-use crate::model::{Config, LocalClients, Mode, Service};
+use crate::model::service::RULES_MAX;
+use crate::model::{AccessRules, Config, LocalClients, Mode, Service};
 
 /// Maximum number of addresses of each family. A node of Kubernetes can have thousands.
 const WILDCARD_ADDRESSES_MAX: usize = lb_common::tables::siblings::SIBLINGS_MAX as usize - 1;
@@ -78,7 +79,11 @@ impl Config {
             };
             (capacity as usize).saturating_sub(sum(false)) / sum(true).max(1)
         };
+        let private_rules =
+            |it: &Service| usize::from(it.rules.allows_private) * AccessRules::PRIVATE_COUNT;
+        let for_private = room(RULES_MAX as u32, &private_rules);
         let room = room(ServiceId::CAPACITY, &|_| 1).min(room(TargetId::CAPACITY / 2, &servers));
+        let room = room.min(for_private);
         room.saturating_sub(1).clamp(1, WILDCARD_ADDRESSES_MAX)
     }
 

@@ -59,7 +59,8 @@ impl<'a> Target<'a> {
             self.has_missed_election(situation).then_some(Cause::CutOff),
             flaw,
             self.is_lagging_rival(flaw).then_some(Cause::Unsuited),
-            self.is_disconnected_alone().then_some(Cause::Disconnected),
+            (self.is_disconnected_alone() || self.lacks_a_leader()).then_some(Cause::Disconnected),
+            self.has_lost_its_leader().then_some(Cause::LostItsLeader),
             self.drain(),
         ];
         situation.causes.extend(causes.into_iter().flatten());
@@ -170,6 +171,27 @@ impl<'a> Target<'a> {
             && (members.len() <= 2 || members.iter().any(is_current))
     }
 
+    /// Returns true if readers are on a node that is the last resort because it has no leader. If that
+    /// lasts while other nodes get the reads, it is cut off, and its data gets old.
+    fn lacks_a_leader(&self) -> bool {
+        self.serves_readers()
+            && self.member.is_last_resort
+            && !self.member.only_follows()
+            && self.candidate().role != Role::Leader
+            && self.pool.evidence() == Some(Evidence::Election)
+    }
+
+    /// Returns true if writers have stayed on a follower, and the leader has failed since. The follower
+    /// would hold their writes until its own timeout, while new connections wait for the next leader.
+    fn has_lost_its_leader(&self) -> bool {
+        let mut failures = self.pool.failures_of_leaders();
+        self.service.route == Route::LeaderFirst
+            && matches!(self.service.on_down, None | Some(ConnectionAction::Reset))
+            && self.candidate().role != Role::Leader
+            && !self.is_down()
+            && failures.any(|at| self.agent.draining.has_left_before(self.id, at))
+    }
+
     /// Returns the cause if an operator, the cluster or the agent check drains the server.
     fn drain(&self) -> Option<Cause> {
         let is_drained = self.member.admin() == AdminState::Drain
@@ -262,10 +284,12 @@ impl<'a> Target<'a> {
 /// and a doubt about the leader's role.
 fn candidates_for_open_connections(service: &Service, pool: &Pool) -> Vec<RouteCandidate> {
     let mut candidates = pool.candidates_with(|member| member.may_pass_test_of(service));
+    // `on_down = "keep"` must not end connections sooner than the default does.
+    let may_stay_while_down = matches!(service.on_down, None | Some(ConnectionAction::Keep));
     for candidate in &mut candidates {
         candidate.is_last_choice = false;
         if candidate.suspect_leader
-            && (candidate.usability != Usability::Down || service.on_down.is_none())
+            && (candidate.usability != Usability::Down || may_stay_while_down)
         {
             candidate.role = Role::Leader;
         }

@@ -24,13 +24,17 @@ type CloseRules = BTreeMap<TargetId, CloseRule>;
 struct DrainState {
     /// True if the target is in a slot, so it gets new connections.
     in_slots: bool,
+    /// When it has left the slots, if it was in them under this agent.
+    left_at: Option<Instant>,
     /// True if the target may have received connections since its last reset: it has been in a
     /// slot, or another balancer has reported connections to it.
     may_have_connections: bool,
-    /// Empty while it gets new connections, and after a reset.
+    /// No clock runs while it gets new connections, or after a reset.
     clocks: Clocks,
     /// The fate that has caused its last reset.
     reset_by: Option<Fate>,
+    /// The last reset that its server has caused, and not an operator or this host's data path.
+    failed_at: Option<Instant>,
     empty_sweeps: u8,
     connections: u64,
 }
@@ -85,10 +89,12 @@ impl Draining {
         serving: &BTreeSet<TargetId>,
         decide: impl Fn(TargetId) -> Vec<Fate>,
     ) -> BTreeSet<TargetId> {
-        let serving_state = |connections| DrainState {
+        let serving_state = |old: DrainState| DrainState {
             in_slots: true,
             may_have_connections: true,
-            connections,
+            clocks: old.clocks,
+            failed_at: old.failed_at,
+            connections: old.connections,
             ..DrainState::default()
         };
         let mut resets = BTreeSet::new();
@@ -101,10 +107,13 @@ impl Draining {
                 new_targets.push(new_target);
             }
             if serving.next_if_eq(&id).is_some() {
-                *state = serving_state(state.connections);
+                state.clocks.update(now, &[]);
+                *state = serving_state(std::mem::take(state));
                 continue;
             }
-            state.in_slots = false;
+            if std::mem::take(&mut state.in_slots) {
+                state.left_at = Some(now);
+            }
             if !state.may_have_connections {
                 continue;
             }
@@ -112,6 +121,9 @@ impl Draining {
             if state.clocks.deadline().is_some_and(|end| end <= now) {
                 state.may_have_connections = false;
                 state.reset_by = state.clocks.first_to_end().map(|clock| clock.fate);
+                if state.reset_by.is_some_and(|fate| fate.row != Row::Drained) {
+                    state.failed_at = Some(now);
+                }
                 state.clocks = Clocks::default();
                 resets.insert(id);
             }
@@ -119,7 +131,7 @@ impl Draining {
         new_targets.extend(serving);
         let new_targets = new_targets.into_iter();
         self.states
-            .extend(new_targets.map(|id| (id, serving_state(0))));
+            .extend(new_targets.map(|id| (id, serving_state(DrainState::default()))));
         let clocks = self.states.values().map(|state| &state.clocks);
         self.next_reset = clocks.filter_map(Clocks::next_change).min();
         resets
@@ -219,6 +231,17 @@ impl Draining {
     /// Returns the fate that has caused the last reset of a target.
     pub fn reset_by(&self, id: TargetId) -> Option<Fate> {
         self.states.get(&id)?.reset_by
+    }
+
+    /// Returns true if a target has got no new connections from `time` on.
+    pub fn has_left_before(&self, id: TargetId, time: Instant) -> bool {
+        let state = self.states.get(&id);
+        state.is_some_and(|state| !state.in_slots && state.left_at < Some(time))
+    }
+
+    /// Returns when the server of a target last caused a reset.
+    pub fn failed_at(&self, id: TargetId) -> Option<Instant> {
+        self.states.get(&id)?.failed_at
     }
 
     /// Returns the targets that have connections and get no new ones, with [`Clocks::describe`].

@@ -253,6 +253,9 @@ fn explain_service(
     if serving.binary_search(&candidate.server).is_ok() {
         return "gets new connections".to_owned();
     }
+    if agent.refuses_plain_text(service, candidate.server) {
+        return "gets no new connections: the kernel path would bypass an IPsec policy".to_owned();
+    }
     let reason = why_unused(service, !serving.is_empty(), (member, candidate));
     let unreachable = match agent.paths.why_unreachable(candidate.server.ip()) {
         Some(why) if !agent.reaches(service, candidate.server.ip()) => {

@@ -49,6 +49,7 @@ impl BeforeEvent {
             }
             Event::RouteChanged { .. }
             | Event::Detoured { .. }
+            | Event::MarksRouted { .. }
             | Event::HostRules { .. }
             | Event::LroChanged { .. }
             | Event::LinksChanged { .. }

@@ -110,9 +110,9 @@ impl Agent {
         now: Instant,
         name: &PoolName,
         peer @ (address, _): (IpAddr, bool),
-        said @ (theirs, _): (&Testimony, Option<&Leader>),
+        theirs: &Testimony,
     ) -> Vec<Action> {
-        let actions = self.update_pool(name, |pool| pool.hear(now, peer, said));
+        let actions = self.update_pool(name, |pool| pool.hear(now, peer, theirs));
         let pool = self.pools.get(name).filter(|pool| !pool.is_working());
         if let Some(pool) = pool.filter(|pool| pool.shares_names_with(address)) {
             self.member_lists

@@ -194,7 +194,7 @@ impl MemberLists {
         let stays = |member: &&PoolMember| {
             member.server.origin != Origin::Discovered
                 || member.server.address == address
-                || may_return(member, now)
+                || may_return(member, now) && !pool.is_only_address(member)
         };
         if pool.index_at(address).is_some() && pool.members.iter().all(|member| stays(&member)) {
             return;

@@ -38,17 +38,6 @@ impl Agent {
         leaders.collect()
     }
 
-    /// Returns true if the leader of another balancer is in an old term, or if this balancer reaches it
-    /// and does not select it.
-    pub(crate) fn refuses(&self, pool: &PoolName, leader: &Leader) -> bool {
-        self.pools.get(pool).is_some_and(|pool| {
-            let is_unselected =
-                |index: usize| pool.members[index].has_passed() && !pool.is_leader(index);
-            leader.term < pool.highest_term()
-                || pool.index_at(leader.address).is_some_and(is_unselected)
-        })
-    }
-
     /// Returns the services that are in `state`.
     pub fn services_in(&self, state: ServiceState) -> BTreeSet<ServiceName> {
         let services = self.config.services.values();

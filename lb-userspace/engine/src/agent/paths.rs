@@ -1,6 +1,7 @@
 //! Selects the path of new connections. They take the proxy while one of their servers has no next hop,
 //! while the kernel path would bypass a rule of the host or lose the packets of LRO, or while the path
-//! check finds it broken. An open connection keeps its path.
+//! check finds it broken. An open connection keeps its path. Connections that an IPsec policy covers are
+//! refused if they may not take the proxy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -9,13 +10,14 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use lb_api::Concern;
-use lb_config::{Config, Mode, PoolName, Service};
+use lb_config::{Access, Config, Mode, PoolName, Service};
 
 use crate::agent::planner::Planner;
 use crate::agent::{Agent, Pools};
 use crate::event::{LroNics, NextHop};
 use crate::host_rules::{
-    Finding, HostRules, RuleKind, ServiceFindings, Side, describe_findings, may_proxy_networks,
+    Finding, HostRules, RuleKind, ServiceFindings, Side, Treatment, describe_findings,
+    may_proxy_to_protect,
 };
 use crate::pool::Pool;
 use crate::tables::installed::{KernelTables, TargetEntry};
@@ -33,6 +35,10 @@ pub(super) struct Paths {
     /// The servers whose route has moved there, until a later check passes. While an interface is down,
     /// the route to its servers is the default route.
     unconfirmed: BTreeMap<IpAddr, Instant>,
+    /// For each server that has any, the marks for which the host has another route to it.
+    routed_marks: Arc<BTreeMap<IpAddr, BTreeSet<u32>>>,
+    /// True if the previous agent has left targets. It has compared them with the firewall.
+    is_adopted: bool,
     rules: Arc<HostRules>,
     /// The results of searches in `rules`. A host can have thousands of rules, and each plan and each
     /// status needs the results.
@@ -47,6 +53,7 @@ impl Paths {
         let routes = targets.map(|target| (target.server.ip(), Ok(target.next_hop)));
         Self {
             routes: Arc::new(routes.collect()),
+            is_adopted: !installed.targets.is_empty(),
             pools_by_address: Arc::new(pools_by_address(config)),
             ..Self::default()
         }
@@ -58,6 +65,22 @@ impl Paths {
         self.findings = Arc::default();
         let servers = &self.pools_by_address;
         Arc::make_mut(&mut self.routes).retain(|address, _| servers.contains_key(address));
+        Arc::make_mut(&mut self.routed_marks).retain(|address, _| servers.contains_key(address));
+    }
+
+    /// Stores the marks for which the host has another route to a server address.
+    pub fn set_routed_marks(
+        &mut self,
+        server: IpAddr,
+        marks: BTreeSet<u32>,
+        planner: &mut Planner,
+    ) {
+        let routed_marks = Arc::make_mut(&mut self.routed_marks);
+        match marks.is_empty() {
+            true => routed_marks.remove(&server),
+            false => routed_marks.insert(server, marks),
+        };
+        planner.review(self.pools_of(server));
     }
 
     /// Stores the route to a server address, or why there is none. `detour` is the time of the report
@@ -128,17 +151,23 @@ impl Paths {
         service: &Service,
         servers: impl IntoIterator<Item = SocketAddr>,
     ) -> Vec<Finding> {
-        if self.rules.is_empty() {
+        if self.rules.is_empty() && self.routed_marks.is_empty() {
             return Vec::new();
         }
         let mut findings = self.find(Side::Clients(service.listen));
+        let is_incomplete =
+            !self.rules.failures.is_empty() || !self.rules.is_loaded && !self.is_adopted;
         for server in servers {
             if let Some(next_hop) = self.next_hop(server.ip()).filter(|hop| !hop.local) {
-                findings.extend(self.find(Side::Server {
+                let mut found = self.find(Side::Server {
                     server: service.server_address(server),
                     source: next_hop.snat,
                     nic: next_hop.hop.ifindex,
-                }));
+                });
+                if let Some(marks) = self.routed_marks.get(&server.ip()) {
+                    HostRules::add_mark_route(&mut found, marks, is_incomplete);
+                }
+                findings.extend(found);
             }
         }
         findings
@@ -171,9 +200,13 @@ impl Agent {
         match self.paths.routes.get(&server) {
             _ if service.mode == Mode::Proxy => true,
             Some(Ok(_)) => true,
-            _ if !self.config.may_take_proxy(service) => false,
-            Some(Err(_)) => self.paths.detoured.contains(&server),
-            None => self.present_mode(service) == Mode::Proxy,
+            Some(Err(_)) => {
+                self.config.may_take_proxy(service) && self.paths.detoured.contains(&server)
+            }
+            None => {
+                may_proxy_to_protect(&self.config, service)
+                    && self.present_mode(service) == Mode::Proxy
+            }
         }
     }
 
@@ -190,17 +223,18 @@ impl Agent {
         pool: &Pool,
         usable: &BTreeSet<SocketAddr>,
     ) -> Mode {
-        if !self.config.may_take_proxy(service) {
+        if !may_proxy_to_protect(&self.config, service) {
             return service.mode;
         }
-        if !self.paths.lro_nics.is_empty() {
+        let is_for_any_cause = self.config.may_take_proxy(service);
+        if is_for_any_cause && !self.paths.lro_nics.is_empty() {
             return Mode::Proxy;
         }
         let is_proxied = self.present_mode(service) == Mode::Proxy;
         let needs_proxy = |server: SocketAddr| {
             self.reaches(service, server.ip()) && self.paths.next_hop(server.ip()).is_none()
                 || self.host_needs_proxy(service, server)
-                || self.distrusts_path(service, server)
+                || is_for_any_cause && self.distrusts_path(service, server)
         };
         let mut all = pool.members.iter().map(|member| member.server.address);
         let takes_proxy = match (usable.is_empty(), is_proxied) {
@@ -217,31 +251,79 @@ impl Agent {
         }
     }
 
-    /// Returns true if a NIC or a rule of this host keeps the connections to a server from the kernel path.
+    /// Returns true if a NIC or a rule of this host selects the proxy for the connections to a server.
     pub(super) fn host_needs_proxy(&self, service: &Service, server: SocketAddr) -> bool {
-        let findings = self.paths.findings(service, [server]);
-        !self.paths.lro_nics.is_empty() || findings.iter().any(Finding::moves_service)
+        let mut findings = self.findings_with(Treatment::ProxyService, service, Some(server));
+        self.config.may_take_proxy(service) && !self.paths.lro_nics.is_empty()
+            || findings.next().is_some()
+    }
+
+    /// Returns true if an IPsec policy covers all connections to a server, and they may not take the proxy.
+    pub(super) fn refuses_plain_text(&self, service: &Service, server: SocketAddr) -> bool {
+        let mut findings = self.findings_with(Treatment::Refuse, service, Some(server));
+        findings.any(|finding| finding.clients.is_none())
+    }
+
+    /// Returns the access rules of a service. They also deny the clients that an IPsec policy covers, if
+    /// these may not take the proxy.
+    pub(super) fn access_rules(&self, service: &Service) -> BTreeMap<IpNet, Access> {
+        let mut rules = service.rules.prefixes.clone();
+        for finding in self.findings_with(Treatment::Refuse, service, None) {
+            for network in finding.clients.as_deref().unwrap_or_default() {
+                // A longer prefix would win.
+                rules.retain(|prefix, _| !network.contains(prefix));
+                rules.insert(*network, Access::Deny);
+            }
+        }
+        rules
+    }
+
+    /// Returns the findings with this `treatment` for the clients of a service, and for a server.
+    fn findings_with(
+        &self,
+        treatment: Treatment,
+        service: &Service,
+        server: Option<SocketAddr>,
+    ) -> impl Iterator<Item = Finding> {
+        let findings = match service.mode {
+            Mode::Proxy => Vec::new(),
+            _ => self.paths.findings(service, server),
+        };
+        let findings = findings.into_iter();
+        findings.filter(move |finding| finding.treatment(&self.config, service) == treatment)
     }
 
     /// Returns true if the kernel path can no longer carry the open connections of a target.
     pub(super) fn has_lost_path(&self, service: &Service, target: &TargetEntry) -> bool {
-        let findings = self.paths.findings(service, [target.server]);
-        let needs_ipsec = |finding: &Finding| {
-            finding.kind == RuleKind::Ipsec && finding.applies && finding.moves_service()
+        // A service in the mode `proxy` has no findings, but can have connections from its former mode.
+        let bypasses_ipsec = || {
+            let findings = self.paths.find(Side::Server {
+                server: target.server,
+                source: target.next_hop.snat,
+                nic: target.next_hop.hop.ifindex,
+            });
+            let is_required = |it: &Finding| it.kind == RuleKind::Ipsec && it.applies;
+            !target.next_hop.local && findings.iter().any(is_required)
         };
         target.mode != Mode::Proxy
-            && (self.paths.detoured.contains(&target.server.ip())
-                || self.config.may_take_proxy(service) && findings.iter().any(needs_ipsec))
+            && (self.forbids_kernel_path(service, target.server)
+                || service.mode == Mode::Proxy && bypasses_ipsec())
+    }
+
+    /// Returns true if not even open connections may take the kernel path to a server.
+    pub(super) fn forbids_kernel_path(&self, service: &Service, server: SocketAddr) -> bool {
+        let needs_ipsec = |it: Finding| it.kind.is_ipsec() && it.applies && it.clients.is_none();
+        let findings = |treatment| self.findings_with(treatment, service, Some(server));
+        self.paths.detoured.contains(&server.ip())
+            || findings(Treatment::ProxyService).any(needs_ipsec)
+            || findings(Treatment::Refuse).any(needs_ipsec)
     }
 
     /// Returns the networks whose clients take the proxy, because a rule applies only to them.
     pub fn proxied_networks(&self) -> BTreeSet<IpNet> {
         let mut networks = BTreeSet::new();
-        if may_proxy_networks(&self.config) {
-            let findings = self
-                .kernel_services()
-                .flat_map(|service| self.paths.findings(service, []));
-            for finding in findings.filter(Finding::needs_proxy) {
+        for service in self.kernel_services() {
+            for finding in self.findings_with(Treatment::ProxyNetworks, service, None) {
                 networks.extend(finding.clients.as_deref().unwrap_or_default());
             }
         }
@@ -290,8 +372,11 @@ impl Agent {
             }
         });
         let lro = self.paths.lro_nics.concern(&self.config);
-        // The message about LRO explains all services that take the proxy.
-        let services = Vec::from_iter(services.filter(|it| lro.is_none() || !it.is_proxied));
+        // The message about LRO explains all services that may take the proxy for it.
+        let is_explained = |it: &ServiceFindings<'_>| {
+            lro.is_some() && it.is_proxied && self.config.may_take_proxy(it.service)
+        };
+        let services = Vec::from_iter(services.filter(|it| !is_explained(it)));
         let mut concerns = describe_findings(&self.config, &self.paths.rules, &services);
         concerns.extend(lro);
         concerns.extend(self.broken_path_concerns());

@@ -1,12 +1,14 @@
 //! Decides which connections `lb rebalance` closes.
 
 use std::collections::BTreeSet;
+use std::time::Instant;
 
 use lb_api::RebalancedServer;
 use lb_common::tables::target::TargetId;
 use lb_config::{Mode, QuietTime, Route, Service, ServiceName, find_listeners};
 
 use crate::agent::Agent;
+use crate::durations::LONG_SILENCE;
 use crate::rebalance::{Load, connections_to_close, shares, spreads_by_weight};
 use crate::sessions::CloseRule;
 
@@ -29,6 +31,7 @@ impl Agent {
     /// The service does not exist, or closing its connections would not even them out.
     pub fn plan_rebalance(
         &self,
+        now: Instant,
         name: &ServiceName,
         open: &[u64],
     ) -> Result<Vec<RebalanceStep>, String> {
@@ -37,14 +40,20 @@ impl Agent {
         for service in self.config.services.values() {
             if listeners.contains(&service.name.without_address()) {
                 check_service(service).map_err(|why| format!("{name} {why}"))?;
-                steps.extend(self.rebalance_listener(service, open));
+                steps.extend(self.rebalance_listener(now, service, open));
             }
         }
         Ok(steps)
     }
 
-    fn rebalance_listener(&self, service: &Service, open: &[u64]) -> Vec<RebalanceStep> {
-        let draining: BTreeSet<TargetId> = self.draining.ending().map(|(id, _)| id).collect();
+    fn rebalance_listener(
+        &self,
+        now: Instant,
+        service: &Service,
+        open: &[u64],
+    ) -> Vec<RebalanceStep> {
+        // Without a deadline, a drain leaves the busy connections, as on a promoted replica.
+        let draining: BTreeSet<TargetId> = self.draining.deadlines().map(|(id, _)| id).collect();
         let targets = self.installed.targets.iter().filter_map(|(&id, target)| {
             let is_selected = target.listen == service.listen && !draining.contains(&id);
             let load = Load::of(id, target, open)
@@ -54,16 +63,11 @@ impl Agent {
         let (targets, loads): (Vec<_>, Vec<_>) = targets.unzip();
         let to_close = connections_to_close(&loads, service.algorithm);
         let counts = loads.iter().zip(shares(&loads)).zip(to_close);
-        // `"0s"` is about drains, and this command would do nothing with it.
-        let quiet_time = match service.quiet_time {
-            QuietTime::Off => QuietTime::Auto,
-            quiet_time => quiet_time,
-        };
         let steps = targets.into_iter().zip(counts);
         let steps = steps.map(
             |((target, server), ((load, share), to_close))| RebalanceStep {
                 target,
-                rule: CloseRule::new(quiet_time, self.question(target).ok(), None),
+                rule: self.rebalance_rule(now, service, target),
                 counts: RebalancedServer {
                     server: server.clone(),
                     open: load.open,
@@ -74,6 +78,32 @@ impl Agent {
             },
         );
         steps.collect()
+    }
+
+    /// Returns the rule for a rebalance that begins `now`. It includes that of a running drain, which it
+    /// replaces meanwhile.
+    fn rebalance_rule(&self, now: Instant, service: &Service, id: TargetId) -> Option<CloseRule> {
+        // `"0s"` is about drains, and this command would do nothing with it.
+        let quiet_time = match service.quiet_time {
+            QuietTime::Off => QuietTime::Auto,
+            quiet_time => quiet_time,
+        };
+        let deadline = self
+            .has_single_requests(service)
+            .then_some(now + LONG_SILENCE);
+        let rule = CloseRule::new(quiet_time, self.question(id).ok(), deadline)?.for_rebalance(now);
+        let of_drain = self.draining.close_rules().get(&id).cloned();
+        Some(of_drain.into_iter().fold(rule, CloseRule::or))
+    }
+
+    /// Returns true if a connection that is quiet after an answer may be closed. On a database, it could
+    /// be between two batches of a cursor, and any unknown server may be a database.
+    fn has_single_requests(&self, service: &Service) -> bool {
+        let pool = &self.config.pools[&service.pool];
+        let is_database = pool.sessions.is_some() || pool.check.kind.protocol().is_some();
+        // A system sets this default. The connections of a broker, which has no roles, hold messages.
+        let is_known = service.quiet_time == QuietTime::Auto && pool.role.is_some();
+        !is_database && (is_known || self.pools[&service.pool].is_raft())
     }
 }
 

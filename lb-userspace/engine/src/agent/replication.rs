@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use lb_common::tables::target::TargetId;
 use lb_config::{Mode, Route, Service};
@@ -86,6 +87,14 @@ impl Agent {
                 Ok(id)
             });
         answers.map(|it| it.map_err(str::to_owned)).collect()
+    }
+
+    /// Returns when the writers of a target were last reset because its server had lost the lead. A
+    /// target's generation cannot show that, because it also changes with the data path.
+    pub fn lost_lead_at(&self, id: TargetId) -> Option<Instant> {
+        self.draining
+            .failed_at(id)
+            .filter(|_| self.needs_leader(id))
     }
 
     /// Checks that this balancer would keep replicated connections to a target. Otherwise, returns

@@ -48,7 +48,7 @@ impl Agent {
             ..Summary::default()
         };
         for pool in self.pools.values() {
-            for member in &pool.members {
+            for member in pool.members.iter().filter(|it| !pool.is_only_address(it)) {
                 summary.servers += 1;
                 summary.up += usize::from(member.state() == ServerState::Up);
                 summary.checked += usize::from(!member.is_unchecked());
@@ -120,7 +120,7 @@ impl Agent {
                 address: target.server,
                 connections: self.draining.connections(id),
                 reset_in_ms: milliseconds(at.saturating_duration_since(now)),
-                sessions: Some(self.unasked_sessions(id)),
+                sessions: self.unasked_sessions(id),
             })
         });
         draining.collect()
@@ -206,7 +206,7 @@ impl Agent {
                 .pause
                 .map(|pause| milliseconds(pause.until.saturating_duration_since(now))),
             targets,
-            connections: None,
+            connections: 0,
             is_imbalanced: false,
             queue: None,
             queues_only_if_full: service.queue_when == lb_config::QueueWhen::Full,
@@ -255,6 +255,7 @@ impl Agent {
                         detail: problem.clone(),
                         cause: Some(CheckCause::Network),
                         http_status: None,
+                        only_service_port_fails: false,
                         took_ms: 0,
                         ago_ms: 0,
                     }),
@@ -284,7 +285,9 @@ impl Agent {
     fn pool_status(&self, pool: &Pool, services: &[&Service], now: Instant) -> PoolStatus {
         let leader = pool.leader();
         let explainer = Explainer::new(self, pool, services, now);
-        let members = pool.members.iter().enumerate().map(|(index, member)| {
+        let members = pool.members.iter().enumerate();
+        let members = members.filter(|(_, member)| !pool.is_only_address(member));
+        let members = members.map(|(index, member)| {
             let mut status = server_status(member, now);
             // Redis reports no term, so its leader shows the epoch of the Sentinels.
             if pool.sentinel().is_some() && pool.is_leader(index) {
@@ -325,6 +328,8 @@ impl Agent {
             has_roles: pool.has_roles(),
             last_leader: pool.record.leader.clone().filter(|_| pool.has_roles()),
             is_blind: pool.is_blind(),
+            loses_writes_in_switchover: (self.config.pools.get(&pool.name))
+                .is_some_and(lb_config::Pool::loses_writes_in_switchover),
             advice: (*pool.settings.advice).clone(),
             checks: pool.checks.clone(),
             problem: pool.problem(),
@@ -346,6 +351,7 @@ fn server_status(member: &Member, now: Instant) -> ServerStatus {
         detail: report.detail.clone(),
         cause: report.cause(),
         http_status: report.http_status,
+        only_service_port_fails: report.only_service_port_fails,
         took_ms: milliseconds(report.took),
         ago_ms: ago(*at),
     };

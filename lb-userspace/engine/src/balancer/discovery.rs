@@ -84,16 +84,16 @@ impl Balancer {
         self.pod_problems = problems;
     }
 
-    /// Stores the addresses of this host, and applies them to the services that listen on all of them.
+    /// Stores the addresses of this host, and applies them to the services that listen on them or allow them.
     pub fn set_own_addresses(&mut self, addresses: Vec<IpAddr>, clock: Clock) {
         self.agent.change_own_addresses(&addresses, clock.now);
         self.network.addresses = addresses;
-        let has_wildcard = self
+        let needs_addresses = self
             .config()
             .services
             .values()
-            .any(|service| service.is_wildcard);
-        if self.network == self.layers.network || !has_wildcard {
+            .any(|service| service.is_wildcard || service.rules.allows_private);
+        if self.network == self.layers.network || !needs_addresses {
             return self.layers.network.clone_from(&self.network);
         }
         let mut layers = self.layers.clone();

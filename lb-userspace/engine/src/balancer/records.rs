@@ -63,13 +63,10 @@ impl Balancer {
             for (pool, testimony) in &outlook.clusters {
                 let part = format!("pool.{pool}");
                 let has_same_file = outlook.digests.get(&part) == coordination.digests.get(&part);
-                let leader = outlook.leaders.get(pool).and_then(Option::as_ref);
-                actions.extend(self.agent.hear(
-                    clock.now,
-                    pool,
-                    (peer, has_same_file),
-                    (testimony, leader),
-                ));
+                actions.extend(
+                    self.agent
+                        .hear(clock.now, pool, (peer, has_same_file), testimony),
+                );
             }
         }
         if !peers.is_empty() {

@@ -49,7 +49,10 @@ impl Startup {
             StateFile::Pauses => self.layers.pauses = from_slice(content)?,
             StateFile::Clusters => self.records = parse_records(content)?,
             StateFile::Peers => self.commands = from_slice(content)?,
-            StateFile::Events | StateFile::VipInterfaces | StateFile::LastValid => {}
+            StateFile::Events
+            | StateFile::VipInterfaces
+            | StateFile::LastValid
+            | StateFile::ProxyOnly => {}
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ pub enum StateFile {
     Pods,
     /// The overrides of operators.
     Overrides,
-    /// The paused services. Older releases would reject them in the file of the overrides.
+    /// The paused services.
     Pauses,
     /// The commands for all balancers.
     Peers,
@@ -29,6 +29,9 @@ pub enum StateFile {
     VipInterfaces,
     /// A copy of the last configuration file with which the agent has run.
     LastValid,
+    /// An empty file that exists if the last agent had no kernel program. The commands use it to
+    /// say what happens to the clients of a dead agent.
+    ProxyOnly,
 }
 
 impl StateFile {
@@ -61,6 +64,7 @@ impl StateFile {
             Self::Events => "events.json",
             Self::VipInterfaces => "vip-interfaces.json",
             Self::LastValid => "last-valid.toml",
+            Self::ProxyOnly => "proxy-only",
         }
     }
 
@@ -69,7 +73,7 @@ impl StateFile {
     pub const fn deleted_by_detach(is_container: bool) -> &'static [Self] {
         match is_container {
             true => &[],
-            false => &[Self::LastValid, Self::Pods],
+            false => &[Self::LastValid, Self::Pods, Self::ProxyOnly],
         }
     }
 }

@@ -40,16 +40,12 @@ pub(super) fn outcome(
     reported: Option<&[ReportedCommand]>,
 ) -> Outcome {
     const OFF: &str = "it is not connected, and gets the command when it returns";
-    const OLD: &str = "its release does not take commands from other balancers; repeat the command \
-                       there";
     const SLOW: &str = "it has not answered in time, and gets the command when it answers again";
     let Some(reported) = reported else {
-        return match (link.connected, link.synced, &link.problem) {
-            // The notice comes before the connections.
-            (true, true, _) => Outcome::Failed(OLD.to_owned()),
-            (true, false, _) => Outcome::Open(OLD.to_owned()),
-            (false, _, Some(_)) => Outcome::Failed(OFF.to_owned()),
-            (false, _, None) => Outcome::Open(OFF.to_owned()),
+        return match (link.connected, &link.problem) {
+            (true, _) => Outcome::Open(SLOW.to_owned()),
+            (false, Some(_)) => Outcome::Failed(OFF.to_owned()),
+            (false, None) => Outcome::Open(OFF.to_owned()),
         };
     };
     let mut failures = commands.iter().filter_map(|(stamp, command)| {

@@ -95,15 +95,8 @@ pub(super) fn serves_more(peer: &Outlook, lacking: &BTreeSet<ServiceName>, agent
         .filter(|service| !service.name.has_address())
     {
         let name = &service.name;
-        // Release 0.2.0 does not learn from its peers that its leader is deposed.
-        let leader = peer
-            .leaders
-            .get(&service.pool)
-            .and_then(Option::as_ref)
-            .filter(|_| peer.clusters.is_empty());
         let serves = peer.digests.contains_key(&format!("service.{name}"))
-            && !peer.fitness.without_target.contains(name)
-            && !leader.is_some_and(|leader| agent.refuses(&service.pool, leader));
+            && !peer.fitness.without_target.contains(name);
         match lacking.contains(name) {
             true => has_more |= serves && !peer.paused.contains(name),
             false if !serves => return false,

@@ -125,7 +125,9 @@ impl Coordination {
         let mut links = self.links.clone();
         for link in &mut links {
             let peer = self.peers.get(&link.address);
-            link.report = peer.map(|peer| peer.report(&self.saved.commands, &self.digests, now));
+            // The digests also cover the defaults and the form of the keys, which a release can change.
+            let digests = link.other_version.is_none().then_some(&*self.digests);
+            link.report = peer.map(|peer| peer.report(&self.saved.commands, digests, now));
         }
         (self.rating.standing(now), links)
     }

@@ -39,7 +39,7 @@ fn known_commands<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<ReportedCom
 pub struct Outlook {
     /// How well the balancer can serve clients.
     pub fitness: Fitness,
-    /// The VIPs that its host has. Release 0.5.0 lacks this, and ignores it.
+    /// The VIPs that its host has.
     pub vips: BTreeSet<IpAddr>,
     /// Its paused services.
     pub paused: BTreeSet<ServiceName>,
@@ -49,7 +49,7 @@ pub struct Outlook {
     pub digests: Arc<BTreeMap<String, u64>>,
     /// The leader of each pool with roles.
     pub leaders: BTreeMap<PoolName, Option<Leader>>,
-    /// What it knows about the cluster of each pool. Release 0.2.0 lacks this, and ignores it.
+    /// What it knows about the cluster of each pool.
     pub clusters: BTreeMap<PoolName, Testimony>,
     /// Its choices for the services with `algorithm = "first"`.
     pub choices: BTreeMap<ServiceName, FirstChoice>,

@@ -90,11 +90,12 @@ impl Peer {
         (self.leaders, self.servers) = (leaders, servers);
     }
 
-    /// Returns the report for the API. `log` and `digests` are those of this balancer.
+    /// Returns the report for the API. `log` and `digests` are those of this balancer. Without
+    /// `digests`, no settings are compared.
     pub(super) fn report(
         &self,
         log: &CommandLog,
-        digests: &BTreeMap<String, u64>,
+        digests: Option<&BTreeMap<String, u64>>,
         now: Instant,
     ) -> PeerReport {
         let Some(outlook) = self.outlook(now) else {
@@ -118,15 +119,18 @@ impl Peer {
             });
             differences.collect()
         };
-        let parts: BTreeSet<&String> = digests.keys().chain(outlook.digests.keys()).collect();
-        let differs = |part: &&String| digests.get(*part) != outlook.digests.get(*part);
+        let different_settings = digests.map(|own| {
+            let parts: BTreeSet<&String> = own.keys().chain(outlook.digests.keys()).collect();
+            let differs = |part: &&String| own.get(*part) != outlook.digests.get(*part);
+            parts.into_iter().filter(differs).cloned().collect()
+        });
         PeerReport {
             fitness: outlook.fitness.clone(),
             fitness_since_ms: since_ms(self.fitness_since),
             lacks_commands: log.is_ahead_of(self.commands()),
             paused: outlook.paused.clone(),
             draining: outlook.draining.clone(),
-            different_settings: parts.into_iter().filter(differs).cloned().collect(),
+            different_settings: different_settings.unwrap_or_default(),
             different_leaders: list(&self.leaders),
             different_servers: list(&self.servers),
         }

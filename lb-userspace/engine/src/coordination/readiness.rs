@@ -57,7 +57,6 @@ const FAULTS: [Fault; 6] = [
             // It has no VIP to give up, and must not get one before it knows its servers.
             _ if !own.has_vip() && !own.standing.is_last => true,
             Peer::Reports(fitness, _) => own.is_worse_than(fitness),
-            Peer::OlderRelease => true,
             Peer::Absent { has_failed } => !own.has_vip() && !has_failed,
         },
     },
@@ -69,7 +68,6 @@ const FAULTS: [Fault; 6] = [
         evidence: |question| question.lacks_servers().then(|| NO_SERVER.to_owned()),
         yields: |own, peer| match peer {
             Peer::Reports(fitness, since) => own.is_worse_than(fitness) && own.has_waited(since),
-            Peer::OlderRelease => own.may_be_cut_off(),
             Peer::Absent { .. } => {
                 own.is_alone() && own.standing.may_be_isolated && own.may_be_cut_off()
             }
@@ -85,7 +83,7 @@ const FAULTS: [Fault; 6] = [
         },
         yields: |own, peer| match peer {
             Peer::Reports(fitness, since) => own.is_worse_than(fitness) && own.has_waited(since),
-            Peer::OlderRelease | Peer::Absent { .. } => false,
+            Peer::Absent { .. } => false,
         },
     },
     Fault {
@@ -94,7 +92,6 @@ const FAULTS: [Fault; 6] = [
         evidence: |question| question.status.failed_feature().map(str::to_owned),
         yields: |own, peer| match peer {
             Peer::Reports(fitness, _) => own.is_worse_than(fitness),
-            Peer::OlderRelease => true,
             Peer::Absent { .. } => false,
         },
     },
@@ -104,7 +101,6 @@ const FAULTS: [Fault; 6] = [
         evidence: |_| None,
         yields: |own, peer| match peer {
             Peer::Reports(fitness, _) => own.is_worse_than(fitness),
-            Peer::OlderRelease => true,
             Peer::Absent { has_failed } => own.is_alone() || !has_failed,
         },
     },
@@ -120,9 +116,9 @@ pub(super) fn grade(rating: &Rating, seen: &Observation, now: Instant) -> Grade 
 
 /// Returns why a balancer is not ready, or `None` if it is. Each of `services` must have a target.
 ///
-/// It only needs the status, so that a new `lb ready` works with an older agent. There is no need to
-/// check that the eBPF program is attached: the agent only answers after it has attached the program,
-/// and exits if it loses all network interfaces.
+/// It only needs the status, so that a new `lb ready` works with the previous release's agent. There
+/// is no need to check that the eBPF program is attached: the agent only answers after it has attached
+/// the program, and exits if it loses all network interfaces.
 #[must_use]
 pub fn why_not_ready(status: &Status, services: &[String]) -> Option<String> {
     let question = Question { status, services };
@@ -152,9 +148,7 @@ fn is_unlisted_by(peer: &PeerStatus) -> bool {
 enum Peer<'a> {
     /// Its fitness, and for how many milliseconds it has had it.
     Reports(&'a Fitness, u64),
-    /// It is connected, but reports nothing. It is assumed to work, and to see the same cluster.
-    OlderRelease,
-    /// It is not connected. `has_failed` is false until the first attempt has a result.
+    /// It has sent no notice. `has_failed` is false until the first attempt to connect has failed.
     Absent { has_failed: bool },
 }
 
@@ -162,7 +156,6 @@ impl<'a> Peer<'a> {
     const fn of(peer: &'a PeerStatus) -> Self {
         match &peer.report {
             Some(report) => Self::Reports(&report.fitness, report.fitness_since_ms),
-            None if peer.connected => Self::OlderRelease,
             None => Self::Absent {
                 has_failed: peer.problem.is_some(),
             },

@@ -148,7 +148,7 @@ fn a_difference_lasts_until_the_balancers_agree_or_the_peer_hangs() {
     peer.receive(&Arc::new(notice), start);
     let mut report = |own, time| {
         peer.compare(&outlook(own), start + time);
-        peer.report(&CommandLog::default(), &BTreeMap::new(), start + time)
+        peer.report(&CommandLog::default(), None, start + time)
     };
     assert_eq!(report(2, SECOND).different_leaders[0].since_ms, 0);
     assert_eq!(report(3, 2 * SECOND).different_leaders[0].since_ms, 1000);
@@ -157,6 +157,29 @@ fn a_difference_lasts_until_the_balancers_agree_or_the_peer_hangs() {
     let hanging = report(2, NOTICE_TIMEOUT);
     assert_eq!(hanging.fitness.grade, Grade::Unreachable);
     assert_eq!(hanging.different_leaders, []);
+}
+
+#[test]
+fn settings_are_only_compared_within_a_release() {
+    let digests = |digest| BTreeMap::from([("pool.kv".to_owned(), digest)]);
+    let outlook = Outlook {
+        digests: Arc::new(digests(1)),
+        ..Outlook::default()
+    };
+    let notice = Notice {
+        outlook: Some(outlook),
+        ..Notice::default()
+    };
+    let now = Instant::now();
+    let mut peer = Peer::new(now);
+    peer.receive(&Arc::new(notice), now);
+    let differences = |own| {
+        peer.report(&CommandLog::default(), own, now)
+            .different_settings
+    };
+    let other = digests(2);
+    assert_eq!(differences(Some(&other)), ["pool.kv"]);
+    assert!(differences(None).is_empty());
 }
 
 #[test]
@@ -172,7 +195,7 @@ fn the_answer_says_why_a_balancer_has_not_confirmed() {
     let confirmed = outcome(&commands, &link(true, true), Some(&applied));
     assert_eq!(confirmed, Outcome::Confirmed);
     assert!(describe(link(true, true), Some(&[])).starts_with("Open(\"it has not answered"));
-    assert!(describe(link(true, true), None).starts_with("Failed(\"its release"));
+    assert!(describe(link(true, true), None).starts_with("Open(\"it has not answered"));
     assert!(describe(link(false, false), None).starts_with("Failed(\"it is not connected"));
 }
 

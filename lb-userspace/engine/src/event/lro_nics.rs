@@ -50,6 +50,7 @@ impl LroNics {
             urgency,
             what: format!("{self}, so {effect}."),
             mend: self.fix(),
+            manual: "guides/network.md#large-receive-offload".to_owned(),
         })
     }
 }

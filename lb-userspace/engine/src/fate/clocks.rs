@@ -3,7 +3,8 @@
 use std::mem::discriminant;
 use std::time::{Duration, Instant};
 
-use super::{DrainPolicy, Fate, Row};
+use super::{Cause, DrainPolicy, Fate, Row};
+use crate::durations::CATCH_UP_TIME;
 
 /// The clock of one cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,19 +44,25 @@ pub(crate) struct Clocks {
     present: Vec<Clock>,
     /// These keep their time, but end no connection until their cause is seen again.
     hidden: Vec<Clock>,
+    /// The clocks of a lag that has ended, each with the time of that end. If they started from zero,
+    /// a replica that lags in waves would keep its readers for ever.
+    stopped: Vec<(Clock, Instant)>,
 }
 
 impl Clocks {
-    /// Starts the clocks of new causes, and removes those of causes that have ended.
+    /// Starts the clocks of new causes, and stops or removes those of causes that have ended.
     pub(crate) fn update(&mut self, now: Instant, fates: &[Fate]) {
         let mut earlier = std::mem::take(&mut self.hidden);
         earlier.extend(self.present.drain(..).filter(Clock::is_running));
+        self.stopped.retain(|(_, at)| now < *at + CATCH_UP_TIME);
         for &fate in fates {
             let has_cause =
                 |clock: &Clock| discriminant(&clock.fate.cause) == discriminant(&fate.cause);
-            let since = match earlier.iter().position(has_cause) {
-                Some(index) => earlier.swap_remove(index).since,
-                None => now,
+            let stopped = self.stopped.extract_if(.., |(it, _)| has_cause(it)).next();
+            let since = match (earlier.iter().position(has_cause), stopped) {
+                (Some(index), _) => earlier.swap_remove(index).since,
+                (None, Some((clock, at))) => clock.since + (now - at),
+                (None, None) => now,
             };
             let is_closing = fate.policy.start(since).is_some_and(|start| start <= now);
             self.present.push(Clock {
@@ -64,8 +71,13 @@ impl Clocks {
                 is_closing,
             });
         }
-        earlier.retain(|old| self.present.iter().any(|clock| clock.hides(old)));
-        self.hidden = earlier;
+        for old in earlier {
+            if self.present.iter().any(|clock| clock.hides(&old)) {
+                self.hidden.push(old);
+            } else if matches!(old.fate.cause, Cause::Lags | Cause::Disconnected) {
+                self.stopped.push((old, now));
+            }
+        }
     }
 
     /// Extends the grace times that are running.

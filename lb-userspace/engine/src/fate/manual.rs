@@ -15,9 +15,10 @@ pub(super) const LINES: &[(&[Cause], &str)] = &[
     (&[Cause::SilentInRaft], "the same with `evidence = \"raft\"`, as in etcd, whose clients hold short leases"),
     (&[Cause::OverLimit, Cause::Lags], "it is over `max_lag` or Patroni's limit, and another replica gets the reads"),
     (&[Cause::Lags], "the same, but the leader gets the reads"),
-    (&[Cause::Disconnected], "its replication is stopped or disconnected"),
+    (&[Cause::Disconnected], "its replication is stopped or disconnected; a Raft node without a leader is only the last resort"),
     (&[Cause::Unfit], "it shuts down, or is cut off from its cluster; only its separate check port fails"),
     (&[Cause::Unsuited], "a replica was promoted, or fails the `replica` test; a better server is back"),
+    (&[Cause::LostItsLeader], "with `route = \"leader-first\"`: it is a former leader, and its successor fails"),
     (&[Cause::Removed(Service::DRAIN_TIMEOUT)], "`lb drain`, `lb pause --drain`, a reload"),
     (&[Cause::Other], "it has failed a single check, or has the weight 0"),
 ];

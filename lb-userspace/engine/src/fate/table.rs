@@ -74,6 +74,8 @@ pub(crate) enum Cause {
     Demoted,
     /// It has another role, or a lower priority.
     Unsuited,
+    /// It has forwarded the writes to a leader that has failed since.
+    LostItsLeader,
     /// `lb drain`, until this time.
     Drained(Instant),
     /// `lb pause --drain`, until this time.
@@ -126,6 +128,7 @@ impl Cause {
             Self::Unfit         => (Row::Unfit,     close_after(FAILURE_TIME),    AllButWork, Always),
             Self::Demoted       => (Row::Unsuited,  close_after(Duration::ZERO),  AllButWork, WithSuccessor),
             Self::Unsuited      => (Row::Unsuited,  close_after(GRACE_TIME),      Idle,       WithSuccessor),
+            Self::LostItsLeader => (Row::Unsuited,  Reset,                        Idle,       Always),
             Self::Drained(end)  => (Row::Drained,   Drain(Deadline::At(end)),     Idle,       Always),
             Self::Paused(end)   => (Row::Drained,   Drain(Deadline::At(end)),     Idle,       Always),
             Self::Removed(time) => (Row::Drained,   Drain(Deadline::After(time)), Idle,       Always),

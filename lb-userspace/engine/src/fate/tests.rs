@@ -108,6 +108,10 @@ fn a_cause_inherits_no_time_but_keeps_its_own_behind_a_failure() {
     );
     assert_eq!(
         first_close(Lags, |at| if at == 9 { Other } else { Lags }),
+        Some(21)
+    );
+    assert_eq!(
+        first_close(Unsuited, |at| if at == 9 { Other } else { Unsuited }),
         Some(30)
     );
 }

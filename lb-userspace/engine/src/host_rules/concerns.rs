@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use lb_api::{Concern, Urgency};
 use lb_config::{Config, Service};
 
-use super::{Finding, HostRules, RuleKind, may_proxy_networks};
+use super::{Finding, HostRules, RuleKind, Treatment};
 
 const USE_THE_PROXY: &str = "set `mode = \"proxy\"` in the service";
 /// What the proxy costs a pair.
@@ -40,7 +40,6 @@ pub fn describe_findings(
     rules: &HostRules,
     services: &[ServiceFindings<'_>],
 ) -> Vec<Concern> {
-    let may_proxy_networks = may_proxy_networks(config);
     let mut concerns = Vec::new();
     let mut doubts = Vec::new();
     let mut proxied_networks: BTreeSet<&IpNet> = BTreeSet::new();
@@ -49,20 +48,25 @@ pub fn describe_findings(
             concerns.push(describe_proxy(config, entry));
             continue;
         }
-        let mut bypassed = Vec::new();
+        let (mut bypassed, mut refused) = (Vec::new(), Vec::new());
         for finding in &entry.findings {
-            match &finding.clients {
-                _ if !finding.needs_proxy() => doubts.push((entry.name(), finding)),
-                Some(networks) if may_proxy_networks => proxied_networks.extend(networks.iter()),
-                // The service does not use that server now.
-                None if config.may_take_proxy(entry.service) => {}
-                _ => bypassed.push(finding),
+            match finding.treatment(config, entry.service) {
+                Treatment::Doubt => doubts.push((entry.name(), finding)),
+                Treatment::ProxyNetworks => {
+                    proxied_networks.extend(finding.clients.as_deref().unwrap_or_default());
+                }
+                // The service is not proxied, so it does not use that server now.
+                Treatment::ProxyService | Treatment::Unneeded => {}
+                Treatment::Refuse => refused.push(finding),
+                Treatment::Bypass => bypassed.push(finding),
             }
         }
         let worst = bypassed
             .into_iter()
             .min_by_key(|finding| (finding.kind, !finding.applies));
         concerns.extend(worst.map(|finding| describe_bypass(&entry.name(), finding)));
+        let widest = refused.into_iter().min_by_key(|it| it.clients.is_some());
+        concerns.extend(widest.map(|finding| describe_refusal(&entry.name(), finding)));
     }
     concerns.extend(describe_doubts(&doubts));
     if config.peers.is_some() && !proxied_networks.is_empty() {
@@ -74,6 +78,7 @@ pub fn describe_findings(
                 list(&proxied_networks)
             ),
             mend: NOT_REPLICATED.to_owned(),
+            manual: "reference/host-rules.md#if-a-rule-applies".to_owned(),
         });
     }
     if !rules.failures.is_empty() && !services.is_empty() {
@@ -87,6 +92,7 @@ pub fn describe_findings(
                 "Connections may bypass a rule for SNAT, the MSS, SYNPROXY or a mark. If one must \
                  apply to them, {USE_THE_PROXY}."
             ),
+            manual: "reference/host-rules.md#how-lb-reads-the-firewall".to_owned(),
         });
     }
     // A wildcard is one service for each address.
@@ -99,7 +105,7 @@ fn describe_proxy(config: &Config, entry: &ServiceFindings<'_>) -> Concern {
     let causes = entry
         .findings
         .iter()
-        .filter(|finding| finding.moves_service());
+        .filter(|finding| finding.treatment(config, entry.service) == Treatment::ProxyService);
     let (cause, advice) = match causes.min_by_key(|finding| !finding.applies) {
         Some(finding) => {
             let verb = if finding.applies {
@@ -131,6 +137,7 @@ fn describe_proxy(config: &Config, entry: &ServiceFindings<'_>) -> Concern {
         urgency,
         what: format!("The proxy serves {}, because {cause}.", entry.name()),
         mend,
+        manual: "guides/modes.md#the-proxy-steps-in".to_owned(),
     }
 }
 
@@ -140,9 +147,9 @@ fn describe_bypass(service: &str, finding: &Finding) -> Concern {
     } else {
         "may bypass"
     };
-    let effect = match finding.kind {
-        RuleKind::Ipsec => ", so they are not encrypted",
-        _ => "",
+    let effect = match finding.kind.is_ipsec() {
+        true => ", so they are not encrypted",
+        false => "",
     };
     Concern {
         urgency: Urgency::Soon,
@@ -154,6 +161,29 @@ fn describe_bypass(service: &str, finding: &Finding) -> Concern {
             "If it must apply to them, {USE_THE_PROXY}. {}",
             locate(finding)
         ),
+        manual: "reference/host-rules.md#if-a-rule-applies".to_owned(),
+    }
+}
+
+fn describe_refusal(service: &str, finding: &Finding) -> Concern {
+    let (urgency, clients) = match &finding.clients {
+        None => (Urgency::Now, String::new()),
+        // These networks may have no clients.
+        Some(networks) => (
+            Urgency::Note,
+            format!(" from {}", list(&networks.iter().collect())),
+        ),
+    };
+    Concern {
+        urgency,
+        what: format!(
+            "{service} refuses the connections{clients} that an IPsec policy of this host covers."
+        ),
+        mend: format!(
+            "The kernel path would send them in plain text, so {USE_THE_PROXY}. {}",
+            locate(finding)
+        ),
+        manual: "reference/host-rules.md#ipsec".to_owned(),
     }
 }
 
@@ -173,12 +203,13 @@ fn describe_doubts(doubts: &[(String, &Finding)]) -> Option<Concern> {
             "lb does not understand whether it applies: see {}. If it must apply to them, {USE_THE_PROXY}.",
             list(&places)
         ),
+        manual: "reference/host-rules.md#what-lb-understands".to_owned(),
     })
 }
 
 fn locate(finding: &Finding) -> String {
     match finding.kind {
-        RuleKind::Ipsec => "See `ip xfrm policy`.".to_owned(),
+        RuleKind::Ipsec | RuleKind::OptionalIpsec => "See `ip xfrm policy`.".to_owned(),
         _ => format!("See {}.", finding.place),
     }
 }

@@ -7,6 +7,7 @@ mod packet;
 mod ranges;
 mod rule;
 mod search;
+mod treatment;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -15,11 +16,12 @@ use std::sync::Arc;
 pub(crate) use concerns::{NOT_REPLICATED, list};
 pub use concerns::{ServiceFindings, describe_findings};
 use ipnet::IpNet;
-use lb_config::{Config, Mode};
 use packet::Connection;
 pub use ranges::Ranges;
 pub use rule::{Chain, Condition, Effect, End, Hook, Rule, RuleKind, State, Table, Test};
 use search::Matches;
+pub use treatment::Treatment;
+pub(crate) use treatment::may_proxy_to_protect;
 
 /// All that is known about the rules of the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,8 +43,8 @@ pub struct HostRules {
 pub struct AttachedNic {
     /// The name, such as `eth0`.
     pub name: String,
-    /// The networks in which the NIC has an address.
-    pub networks: BTreeSet<IpNet>,
+    /// The NIC's addresses, with their prefix lengths.
+    pub addresses: BTreeSet<IpNet>,
 }
 
 /// One side of the connections of a service.
@@ -72,19 +74,8 @@ pub struct Finding {
     pub clients: Option<Arc<[IpNet]>>,
     /// The chain and table of the first rule.
     pub place: String,
-}
-
-impl Finding {
-    /// Returns true if the affected connections belong in the proxy. Plain text cannot be taken back,
-    /// so a doubt is enough for IPsec.
-    pub fn needs_proxy(&self) -> bool {
-        self.applies || self.kind == RuleKind::Ipsec
-    }
-
-    /// Returns true if all new connections of the service belong in the proxy.
-    pub fn moves_service(&self) -> bool {
-        self.needs_proxy() && self.clients.is_none()
-    }
+    /// The bits that the rules can set in the mark of a packet.
+    pub mark_bits: u32,
 }
 
 impl HostRules {
@@ -102,9 +93,14 @@ impl HostRules {
             Side::Server { server, .. } => Ranges::of_network(server.ip().into()),
         };
         let mut matches = Matches::default();
+        let server_nic = match side {
+            Side::Server { nic, .. } => self.nics.get(&nic),
+            Side::Clients(_) => None,
+        };
         let any_nic = Connection {
             side,
             nic: None,
+            own_addresses: server_nic.map(|nic| &nic.addresses),
             is_certain: true,
             may_be_marked: false,
         };
@@ -132,6 +128,34 @@ impl HostRules {
         matches.into_findings(&remotes)
     }
 
+    /// Adds a finding to the `findings` for a server if its packets may get one of the `routed_marks`,
+    /// for which the host has another route to the server. With `is_incomplete`, rules that were not read
+    /// may set any mark.
+    pub fn add_mark_route(
+        findings: &mut Vec<Finding>,
+        routed_marks: &BTreeSet<u32>,
+        is_incomplete: bool,
+    ) {
+        let is_routed = |bits: u32| routed_marks.iter().any(|mark| mark & !bits == 0);
+        // Several rules can each set a part of a mark.
+        let bits = findings.iter().fold(0, |bits, it| bits | it.mark_bits);
+        let sets_part = |it: &&Finding| routed_marks.iter().any(|mark| mark & it.mark_bits != 0);
+        let place = match findings.iter().find(sets_part) {
+            Some(finding) if is_routed(bits) => format!("`ip rule`, and {}", finding.place),
+            _ if is_incomplete && !routed_marks.is_empty() => "`ip rule`".to_owned(),
+            _ => return,
+        };
+        // The new finding explains these doubts.
+        findings.retain(|finding| finding.applies || finding.kind != RuleKind::Mark);
+        findings.push(Finding {
+            kind: RuleKind::Route,
+            applies: false,
+            clients: None,
+            place,
+            mark_bits: 0,
+        });
+    }
+
     /// Returns the NICs that the connections use, each with whether that is certain.
     fn nics_of(&self, side: Side) -> Vec<(Option<&str>, bool)> {
         match side {
@@ -142,7 +166,7 @@ impl HostRules {
                 // Clients arrive in the network of the address. Only a route of theirs, which this
                 // host cannot see, would lead them to another NIC.
                 let has_network = |nic: &AttachedNic| {
-                    let mut networks = nic.networks.iter();
+                    let mut networks = nic.addresses.iter();
                     networks.any(|network| network.contains(&listen.ip()))
                 };
                 let is_routed = !self.nics.values().any(has_network);
@@ -152,11 +176,4 @@ impl HostRules {
             }
         }
     }
-}
-
-/// Returns true if the proxy may take the clients of single networks. That holds for all services, so
-/// each must allow it.
-pub fn may_proxy_networks(config: &Config) -> bool {
-    let mut services = config.services.values();
-    services.all(|service| service.mode == Mode::Proxy || config.has_fallback(service))
 }

@@ -1,7 +1,10 @@
 //! Compares one rule with the packets that a connection would have as a socket of the host.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+
+use ipnet::IpNet;
 
 use super::{Chain, Effect, End, Hook, Ranges, Rule, RuleKind, Side, State, Test};
 
@@ -17,6 +20,8 @@ pub(super) struct Connection<'a> {
     pub side: Side,
     /// `None` if the NIC is unknown.
     pub nic: Option<&'a str>,
+    /// The addresses of the NIC that leads to the server.
+    pub own_addresses: Option<&'a BTreeSet<IpNet>>,
     /// False if perhaps no connection uses this NIC.
     pub is_certain: bool,
     pub may_be_marked: bool,
@@ -57,6 +62,13 @@ impl<'a> Connection<'a> {
         }
     }
 
+    /// Returns true if the kernel path or a socket of the host would send from one of the `addresses`.
+    fn may_send_from(self, addresses: &Ranges) -> bool {
+        let own = self.own_addresses.into_iter().flatten().map(IpNet::addr);
+        own.chain([self.local_address()])
+            .any(|address| addresses.contains(Ranges::number(address)))
+    }
+
     fn is_to_server(self) -> bool {
         matches!(self.side, Side::Server { .. })
     }
@@ -66,12 +78,12 @@ impl Packet<'_> {
     /// Returns those of the `remotes` for which the rule can match, and whether all its conditions are
     /// understood. Returns `None` if it matches for none of them.
     pub fn compare(&self, rule: &Rule, remotes: &Ranges) -> Option<(Ranges, bool)> {
-        if matches!(rule.effect, Effect::Change(kind) if !self.can_be_changed_by(kind)) {
+        let change = rule.effect.change();
+        if change.is_some_and(|kind| !self.can_be_changed_by(kind)) {
             return None;
         }
-        // What must be encrypted from the host's own address must not leave in plain text from a VIP.
-        let ignores_local_address =
-            rule.effect == Effect::Change(RuleKind::Ipsec) && self.connection.is_to_server();
+        let protects_server =
+            change.is_some_and(RuleKind::is_ipsec) && self.connection.is_to_server();
         let mut remotes = Cow::Borrowed(remotes);
         let mut is_understood = rule.effect != Effect::Change(RuleKind::Unknown);
         for condition in &rule.conditions {
@@ -82,7 +94,11 @@ impl Packet<'_> {
                         false => remotes.intersection(addresses),
                     });
                 }
-                Test::Address(..) if ignores_local_address => {}
+                // What must be encrypted from the host's own address must not leave in plain text from
+                // a VIP. A policy for another source may only be meant for forwarded packets.
+                Test::Address(_, addresses) if protects_server => {
+                    is_understood &= self.connection.may_send_from(addresses);
+                }
                 test => match self.evaluate(test) {
                     Some(result) if result == condition.is_negated => return None,
                     Some(_) => {}
@@ -158,7 +174,7 @@ impl Packet<'_> {
             _ if self.state == State::Untracked => false,
             RuleKind::Snat => self.flags == SYN && self.is_outgoing(),
             RuleKind::Mss => self.flags & SYN != 0,
-            RuleKind::Ipsec | RuleKind::Mark => true,
+            RuleKind::Ipsec | RuleKind::OptionalIpsec | RuleKind::Mark | RuleKind::Route => true,
         }
     }
 }

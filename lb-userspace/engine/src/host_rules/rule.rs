@@ -11,6 +11,10 @@ words! {
     pub enum RuleKind {
         /// It demands encryption, or blocks.
         Ipsec = "an IPsec policy",
+        /// It encrypts if the host has a key, and allows plain text otherwise.
+        OptionalIpsec = "an optional IPsec policy",
+        /// It sets a mark for which the host has another route to a server, as into a VPN.
+        Route = "a route for marked packets",
         /// It sets the size of segments.
         Mss = "a firewall rule for the MSS",
         /// It answers the SYNs of clients.
@@ -21,6 +25,18 @@ words! {
         Mark = "a firewall rule that sets a mark",
         /// Its effect is not understood.
         Unknown = "a firewall rule",
+    }
+}
+
+impl RuleKind {
+    /// Returns true for both kinds of IPsec policies.
+    pub const fn is_ipsec(self) -> bool {
+        matches!(self, Self::Ipsec | Self::OptionalIpsec)
+    }
+
+    /// Returns true if a connection that bypasses such a rule may expose its data.
+    pub const fn protects_data(self) -> bool {
+        self.is_ipsec() || matches!(self, Self::Route)
     }
 }
 
@@ -42,8 +58,6 @@ pub struct Chain {
     pub hook: Option<Hook>,
     /// True if the hook only gets the first packet of a connection.
     pub is_nat: bool,
-    /// True if the chain's policy drops packets.
-    pub drops_by_default: bool,
     /// The rules, in their order.
     pub rules: Vec<Rule>,
 }
@@ -73,6 +87,8 @@ pub struct Rule {
 pub enum Effect {
     /// Changes it in a way that the kernel path would bypass.
     Change(RuleKind),
+    /// Sets at most these bits of its mark.
+    Mark(u32),
     /// Lets it skip the remaining rules, also those of the calling chains.
     Accept,
     /// Drops or rejects it.
@@ -83,6 +99,26 @@ pub enum Effect {
     Jump(String),
     /// Like a jump that is followed by a return.
     Goto(String),
+}
+
+impl Effect {
+    /// Returns how the packet changes, or `None` for a verdict.
+    pub const fn change(&self) -> Option<RuleKind> {
+        match self {
+            Self::Change(kind) => Some(*kind),
+            Self::Mark(_) => Some(RuleKind::Mark),
+            _ => None,
+        }
+    }
+
+    /// Returns the bits that the rule can set in the mark.
+    pub(super) const fn mark_bits(&self) -> u32 {
+        match self {
+            Self::Mark(bits) => *bits,
+            Self::Change(RuleKind::Mark | RuleKind::Unknown) => u32::MAX,
+            _ => 0,
+        }
+    }
 }
 
 /// A test, or its negation.
@@ -160,20 +196,9 @@ pub enum State {
 }
 
 impl Table {
-    /// Returns true if a rule or a policy can drop or reject an incoming connection.
-    pub fn filters_input(&self) -> bool {
-        let mut inputs = self
-            .chains
-            .iter()
-            .filter(|(_, chain)| chain.hook == Some(Hook::Input));
-        inputs.any(|(name, chain)| {
-            chain.drops_by_default || self.leads_to(name, |effect| *effect == Effect::Drop)
-        })
-    }
-
     /// Removes the chains of all hooks that change no packet. On most hosts, nothing remains.
     pub fn retain_changes(&mut self) {
-        let is_change = |effect: &Effect| matches!(effect, Effect::Change(_));
+        let is_change = |effect: &Effect| effect.change().is_some();
         let mut needed = BTreeSet::new();
         for (name, chain) in &self.chains {
             if chain.hook.is_some() && self.leads_to(name, is_change) {

@@ -24,6 +24,7 @@ pub(super) struct Matches(BTreeMap<(RuleKind, bool), Match>);
 struct Match {
     remotes: Vec<(u128, u128)>,
     place: String,
+    mark_bits: u32,
 }
 
 /// The remote addresses for which something happens.
@@ -77,14 +78,15 @@ impl Matches {
     /// Returns the result of the searches for `all_remotes`.
     pub fn into_findings(self, all_remotes: &Ranges) -> Vec<Finding> {
         let mut findings = Vec::new();
-        for (&(kind, applies), Match { place, .. }) in &self.0 {
+        for (&(kind, applies), found) in &self.0 {
             let remotes = self.remotes(kind, applies);
             if applies || !remotes.difference(&self.remotes(kind, true)).is_empty() {
                 findings.push(Finding {
                     kind,
                     applies,
                     clients: (remotes != *all_remotes).then(|| remotes.networks().into()),
-                    place: place.clone(),
+                    place: found.place.clone(),
+                    mark_bits: found.mark_bits,
                 });
             }
         }
@@ -117,7 +119,8 @@ impl Search<'_> {
             }
             self.steps += remaining.possible.as_slice().len() + remaining.certain.as_slice().len();
             if self.steps > STEPS_MAX || depth > DEPTH_MAX {
-                self.record(self.unknown_kind(name), false, &remaining.possible, name);
+                let effect = Effect::Change(self.unknown_kind(name));
+                self.record(&effect, false, &remaining.possible, name);
                 accepted.possible = accepted.possible.union(&remaining.possible);
                 break;
             }
@@ -134,10 +137,10 @@ impl Search<'_> {
                 possible: matching,
             };
             let accepted_by_rule = match &rule.effect {
-                Effect::Change(kind) => {
+                Effect::Change(_) | Effect::Mark(_) => {
                     let doubtful = affected.possible.difference(&affected.certain);
-                    self.record(*kind, true, &affected.certain, name);
-                    self.record(*kind, false, &doubtful, name);
+                    self.record(&rule.effect, true, &affected.certain, name);
+                    self.record(&rule.effect, false, &doubtful, name);
                     continue;
                 }
                 Effect::Drop => continue,
@@ -166,21 +169,23 @@ impl Search<'_> {
     /// Returns the kind for the rules of a chain that the search has skipped.
     fn unknown_kind(&self, chain: &str) -> RuleKind {
         let mut rules = self.table.chains[chain].rules.iter();
-        match rules.any(|rule| rule.effect == Effect::Change(RuleKind::Ipsec)) {
+        match rules.any(|rule| rule.effect.change().is_some_and(RuleKind::is_ipsec)) {
             true => RuleKind::Ipsec,
             false => RuleKind::Unknown,
         }
     }
 
-    fn record(&mut self, kind: RuleKind, applies: bool, remotes: &Ranges, chain: &str) {
-        if remotes.is_empty() {
+    fn record(&mut self, effect: &Effect, applies: bool, remotes: &Ranges, chain: &str) {
+        let Some(kind) = effect.change().filter(|_| !remotes.is_empty()) else {
             return;
-        }
+        };
         let first = || Match {
             remotes: Vec::new(),
+            mark_bits: 0,
             place: printable(&format!("chain {chain} of table {}", self.table.name)),
         };
         let found = self.matches.0.entry((kind, applies)).or_insert_with(first);
         found.remotes.extend(remotes.as_slice());
+        found.mark_bits |= effect.mark_bits();
     }
 }

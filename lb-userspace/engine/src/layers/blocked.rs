@@ -139,8 +139,8 @@ mod tests {
         assert_eq!(changes_after("\"eth0\"", hook), restart("hook"));
         let firewall =
             |word| changes_after("\"eth0\"", &format!("\"eth0\"\nfirewall = \"{word}\""));
-        assert_eq!(firewall("obey"), restart("firewall"));
-        assert_eq!(firewall("bypass"), none());
+        assert_eq!(firewall("bypass"), restart("firewall"));
+        assert_eq!(firewall("obey"), none());
         let snat = "\"eth0\"\nsnat = { ports = \"2000-3000\" }";
         assert_eq!(changes_after("\"eth0\"", snat), restart("snat"));
         let limits = "\"eth0\"\nlimits = { connections = 1000 }";

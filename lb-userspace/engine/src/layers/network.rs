@@ -24,7 +24,8 @@ impl HostNetwork {
                 config.hook = Hook::None;
             }
         }
-        config.expand_wildcards(&self.addresses)
+        let config = config.expand_wildcards(&self.addresses);
+        config.expand_private(&self.addresses)
     }
 
     /// Returns true if a wildcard of `config` cannot have all addresses.

@@ -14,6 +14,7 @@ use crate::action::{Action, Notice};
 use crate::event::Role;
 use crate::pool::leadership::unresolved_hosts;
 use crate::pool::member::Member;
+use crate::record::Record;
 use crate::server::agent_check::AgentCheckState;
 use crate::verdict::Verdict;
 use crate::verdict::sentinels::Sentinels;
@@ -33,7 +34,7 @@ impl Pool {
                 || without_pin(self.settings.identity.as_ref())
                     != without_pin(pool.identity.as_ref());
         if role_check_changed {
-            self.record.forget();
+            self.record = Record::default();
         }
         if members.iter().all(Option::is_none) {
             *self = Self {
@@ -147,16 +148,15 @@ fn is_same_server(a: &Server, b: &Server) -> bool {
     a.address == b.address && a.check_address == b.check_address
 }
 
-/// Returns true if the servers' answers have another meaning with the new role check. `max_lag`,
-/// `watch`, `follower_status` and the tests of services do not matter for this.
+/// Returns true if the servers' answers have another meaning with the new role check. Limits of
+/// lag, `watch`, `follower_status` and the tests of services do not matter for this.
 fn is_role_check_changed(old: Option<&RoleCheck>, new: Option<&RoleCheck>) -> bool {
     let without_limits = |role: Option<&RoleCheck>| {
         role.cloned().map(|role| RoleCheck {
-            max_lag: None,
             watch: None,
             follower_status: Vec::new(),
             replica_tests: Vec::new(),
-            ..role
+            ..role.without_lag_limits()
         })
     };
     without_limits(old) != without_limits(new)
@@ -167,4 +167,18 @@ fn without_pin(identity: Option<&IdentityCheck>) -> Option<IdentityCheck> {
     identity
         .cloned()
         .map(|it| IdentityCheck { expect: None, ..it })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_limit_of_lag_keeps_the_record_of_the_cluster() {
+        let old = RoleCheck::from_paths("/primary", "/replica?lag=16MB");
+        for (replica, expected) in [("/replica?lag=104857600", false), ("/sync?lag=16MB", true)] {
+            let new = RoleCheck::from_paths("/primary", replica);
+            assert_eq!(is_role_check_changed(Some(&old), Some(&new)), expected);
+        }
+    }
 }

@@ -48,6 +48,7 @@ impl Pool {
                  With `lb run URL`, add `--reads followers`. `role.replica` can test for more.",
                 self.name
             ),
+            manual: "start/own-service.md#reads".to_owned(),
         })
     }
 
@@ -67,6 +68,7 @@ impl Pool {
                    /replica with status 200; if the pool has its own `role.leader`, also run \
                    `lb init` again."
                 .to_owned(),
+            manual: "start/own-service.md#reads".to_owned(),
         })
     }
 }

@@ -128,6 +128,7 @@ mod tests {
                 began: start + timeout * number,
                 took: timeout,
                 service: None,
+                only_service_port_fails: false,
             };
             suspicion.record_failure(&report, 3, fast_interval, is_spaced)
         });

@@ -46,8 +46,6 @@ pub(crate) struct Record {
     pub(crate) leads_with_source: bool,
     /// The name under which Sentinels have announced the leader.
     pub(crate) primary_name: Option<String>,
-    /// Only for peers of release 0.3.0: how often the terms have started again.
-    pub(crate) restarts: u64,
     /// By name, because a container keeps its data and gets another address. Boxed, because the
     /// smallest map has room for eleven entries, and most clusters have three servers.
     pub(crate) servers: BTreeMap<ServerName, Box<Word>>,
@@ -220,14 +218,14 @@ pub struct Testimony {
     /// Its leader, if that has passed the last check, and this check is recent.
     pub(crate) leader: Option<Claim>,
     pub(crate) leader_since_unix_ms: Option<u64>,
-    /// The servers that have ever lost. Release 0.3.0 lacks this.
-    pub(crate) standings: Option<Vec<(SocketAddr, Standing)>>,
-    /// The present addresses of its named servers. Release 0.3.0 lacks this.
-    pub(crate) named: Option<BTreeSet<SocketAddr>>,
+    /// The identity of the cluster that has the writes there.
+    pub(crate) cluster: Option<String>,
+    /// The servers that have ever lost.
+    pub(crate) standings: Vec<(SocketAddr, Standing)>,
+    /// The present addresses of its named servers.
+    pub(crate) named: BTreeSet<SocketAddr>,
     /// The servers that only the cluster has named, while it works.
     pub(crate) discovered: Vec<Member>,
-    #[serde(flatten)]
-    pub(crate) older: release_0_3::Testimony,
 }
 
 impl Record {
@@ -258,13 +256,5 @@ impl Record {
                 defeat.winner.address = address;
             }
         }
-    }
-
-    /// Forgets everything.
-    pub(crate) fn forget(&mut self) {
-        *self = Self {
-            restarts: self.restarts.saturating_add(1),
-            ..Self::default()
-        };
     }
 }

@@ -1,47 +1,28 @@
-//! The formats of release 0.3.0: its `clusters.json`, and what it exchanges with its peers.
+//! Converts the `clusters.json` of release 0.3.0.
 //!
 //! That release refuses each claim below the highest term that has a *witness*.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use lb_config::{PoolName, ServerName};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value as Json, from_value};
 
 use super::{Claim, Defeat, Record, Records, Word};
 use crate::event::Role;
 
 /// A server with the highest term, or the primary that the Sentinels have named.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Witness {
-    pub(crate) address: SocketAddr,
-    pub(crate) term: u64,
-    /// How many Sentinels have named it.
-    #[serde(default)]
-    pub(crate) sentinels: usize,
-}
-
-/// The part of a testimony that release 0.3.0 reads and writes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Testimony {
-    pub(crate) cluster: Option<String>,
-    /// The terms of a balancer with a lower count are ignored, because it has missed a restore.
-    pub(crate) restarts: u64,
-    pub(crate) witness: Option<Witness>,
-    pub(crate) announcement: Option<Witness>,
-    /// The other clusters that it sees.
-    pub(crate) strangers: BTreeSet<String>,
-    /// The servers that have lost without a term.
-    pub(crate) deposed: BTreeSet<SocketAddr>,
+#[derive(Deserialize)]
+struct Witness {
+    address: SocketAddr,
+    term: u64,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct OldRecord {
     cluster: Option<String>,
-    restarts: u64,
     leader: Option<ServerName>,
     words: BTreeMap<ServerName, OldWord>,
     announcement: Option<Witness>,
@@ -142,7 +123,6 @@ impl From<OldRecord> for Record {
             term: leader.and_then(|word| word.claim.term),
             leader: old.leader,
             cluster: old.cluster,
-            restarts: old.restarts,
             servers,
             ..Self::default()
         }

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::TICK;
+use crate::durations::LEASE_WAIT;
 
 /// Time that a check result may take in addition to `interval` and `timeout`, before the server is
 /// overdue. It covers delays in the agent itself.
@@ -17,6 +18,8 @@ const STALLS_MAX: usize = 32;
 #[derive(Clone, Debug)]
 pub(crate) struct Stalls {
     last_tick: Instant,
+    /// The start, or the end of the last stall of at least [`LEASE_WAIT`].
+    resumed: Instant,
     /// End and length of each stall. The oldest one is first.
     stalls: VecDeque<(Instant, Duration)>,
 }
@@ -25,6 +28,7 @@ impl Stalls {
     pub(crate) const fn new(now: Instant) -> Self {
         Self {
             last_tick: now,
+            resumed: now,
             stalls: VecDeque::new(),
         }
     }
@@ -32,7 +36,7 @@ impl Stalls {
     /// Records that the agent runs. Returns the length of the stall that ends now, if there is one.
     pub(crate) fn record_tick(&mut self, now: Instant) -> Option<Duration> {
         let elapsed = now.saturating_duration_since(self.last_tick);
-        self.last_tick = now;
+        (self.resumed, self.last_tick) = (self.resumed(now), now);
         (elapsed > REPORT_DELAY_MAX).then(|| {
             if self.stalls.len() == STALLS_MAX {
                 self.stalls.pop_front();
@@ -40,6 +44,14 @@ impl Stalls {
             self.stalls.push_back((now, elapsed - TICK));
             elapsed - TICK
         })
+    }
+
+    /// Returns since when the agent has run without a long stall.
+    pub(crate) fn resumed(&self, now: Instant) -> Instant {
+        match now >= self.last_tick + LEASE_WAIT {
+            true => now,
+            false => self.resumed,
+        }
     }
 
     /// Returns the time from `since` to `now` without stalls.

@@ -35,6 +35,9 @@ enum Pace {
     Hurried,
     /// Like `Hurried`, after a silence that shrinks during [`REQUEST_TIME`] from this start of a pause.
     Pause(Instant),
+    /// Never, but a session that waits for data is closed in a pause with this start. It is closed
+    /// after the others: while they write, the server could hand it a job that the FIN would lose.
+    OnlyWaiting(Instant),
     /// At once. So is each other session that the server does not report as running work.
     Unfit,
 }
@@ -137,17 +140,19 @@ impl CloseRule {
 
     /// Returns the rule for a pause that begins at `start`, in which new connections wait for the open ones.
     pub(crate) fn for_pause(self, start: Instant) -> Self {
-        self.with_pace(|pace| match pace {
+        let mut rule = self.with_pace(|pace| match pace {
             Pace::Until(deadline) if deadline < start + 2 * REQUEST_TIME => Pace::Until(deadline),
             Pace::Until(_) => Pace::Pause(start),
             other => other,
-        })
+        });
+        let (timer, pace) = (Timer::Off, Pace::OnlyWaiting(start));
+        rule.conditions.push(Condition { timer, pace });
+        rule
     }
 
     /// Returns the rule for a rebalance that begins `now`. It closes the least used sessions first, and
     /// interrupts none.
-    #[must_use]
-    pub fn for_rebalance(self, now: Instant) -> Self {
+    pub(crate) fn for_rebalance(self, now: Instant) -> Self {
         self.with_pace(|pace| match pace {
             Pace::Hurried => Pace::Until(now + LONG_SILENCE),
             other => other,
@@ -204,17 +209,39 @@ impl CloseRule {
     ) -> bool {
         self.conditions.iter().any(|condition| {
             let is_due = |list: &SessionList| condition.interrupts(now, since, list.asked);
-            match self.word(now, answer, addresses, silence, is_due) {
-                Some(state) if condition.pace == Pace::Unfit => !is_work(state),
-                state => state == Some(SessionState::Idle),
-            }
+            let state = self.word(now, answer, addresses, silence, is_due);
+            state.is_some_and(|state| match condition.pace {
+                Pace::Unfit => !is_work(state),
+                _ => state == SessionState::Idle,
+            })
         })
+    }
+
+    /// Like [`Self::interrupts`], for a connection whose silence is unknown, because its server sends
+    /// without a request. Only a session that waits for data in a pause is closed then.
+    pub fn interrupts_waiting(
+        &self,
+        now: Instant,
+        answer: Option<&SessionAnswer>,
+        addresses: [SocketAddr; 2],
+    ) -> bool {
+        let Some(list) = answer.and_then(|answer| answer.list.as_ref()) else {
+            return false;
+        };
+        let is_due = |condition: &Condition| match condition.pace {
+            Pace::OnlyWaiting(start) => list.asked >= start + REQUEST_TIME * 5 / 2,
+            _ => false,
+        };
+        now < list.asked + REQUEST_TIME
+            && self.conditions.iter().any(is_due)
+            && self.state_in(list, addresses) == SessionState::Waiting
     }
 
     /// Returns true if a pause need not wait for a session in this state, however much it is used.
     pub fn ends_soon(&self, state: SessionState) -> bool {
         let mut conditions = self.conditions.iter();
-        conditions.any(|condition| condition.pace == Pace::Hurried) && state == SessionState::Idle
+        let is_hurried = conditions.any(|condition| condition.pace == Pace::Hurried);
+        state == SessionState::Waiting || is_hurried && state == SessionState::Idle
     }
 
     /// Returns what the server says about a connection, or `None` if the next answer must decide.
@@ -271,7 +298,12 @@ impl Condition {
             // A request that ran when the pause began may wait between its statements.
             (SessionState::Idle, Pace::Pause(start)) => now + silence.time >= start + REQUEST_TIME,
             (SessionState::Idle, Pace::Hurried) => true,
-            (SessionState::Unknown, _) => {
+            // The server may have executed the first commands of a pipeline, which a client would repeat.
+            (SessionState::Waiting, Pace::OnlyWaiting(start)) if silence.is_answered => {
+                now >= start + 2 * REQUEST_TIME && silence.time >= REQUEST_TIME
+            }
+            (SessionState::Waiting, Pace::OnlyWaiting(start)) => now >= start + REQUEST_TIME,
+            (SessionState::Unknown | SessionState::Waiting, _) => {
                 let needed = self.silence_for_timer(now, silence);
                 silence.is_answered && needed.is_some_and(|time| silence.time >= time)
             }
@@ -493,6 +525,40 @@ mod tests {
     }
 
     #[test]
+    fn only_a_pause_closes_a_worker_that_waits_for_a_job() {
+        let start = Instant::now();
+        let drain = rule(Timer::Before(start + ms(15_000)));
+        let pause = drain.clone().for_pause(start);
+        let blocked = Silence {
+            is_answered: false,
+            ..Silence::after_answer(ms(60_000))
+        };
+        let at = |time| {
+            (
+                start + ms(time),
+                listing(start + ms(time), SessionState::Waiting),
+            )
+        };
+        let closes = |rule: &CloseRule, time| {
+            let (now, answer) = at(time);
+            rule.permits(now, Some(&answer), addresses(), blocked)
+        };
+        assert!(!closes(&drain, 14_000) && !closes(&pause, 900) && closes(&pause, 1000));
+        let closes_after_answer = |time, silence| {
+            let (now, answer) = at(time);
+            let silence = Silence::after_answer(ms(silence));
+            pause.permits(now, Some(&answer), addresses(), silence)
+        };
+        assert!(!closes_after_answer(3000, 900) && !closes_after_answer(1900, 60_000));
+        assert!(closes_after_answer(2000, 1000));
+        let (now, answer) = at(2500);
+        assert!(!pause.interrupts(now, start, Some(&answer), addresses(), Silence::IN_USE));
+        assert!(pause.interrupts_waiting(now, Some(&answer), addresses()));
+        assert!(!drain.interrupts_waiting(now, Some(&answer), addresses()));
+        assert!(rule(Timer::After(ms(200))).ends_soon(SessionState::Waiting));
+    }
+
+    #[test]
     fn no_timer_closes_a_busy_session_or_overtakes_an_answer() {
         let now = Instant::now();
         for timer in [Timer::Before(now), Timer::After(ms(10))] {
@@ -500,7 +566,7 @@ mod tests {
             for &state in SessionState::ALL {
                 let answer = listing(now, state);
                 let is_closed = permits(&rule, now, Some(&answer), ms(9000));
-                assert_eq!(is_closed, state <= SessionState::Unknown, "{state}");
+                assert_eq!(is_closed, state <= SessionState::Waiting, "{state}");
                 assert!(!permits(&rule, now + ms(500), Some(&answer), ms(400)));
             }
             assert!(!permits(&rule, now, None, ms(9000)));

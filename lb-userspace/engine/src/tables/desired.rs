@@ -30,7 +30,7 @@ pub struct ServiceSpec {
     pub route: Route,
     /// Algorithm and limits.
     pub settings: Settings,
-    /// How packets reach its servers.
+    /// How the packets of new connections reach its servers.
     pub mode: Mode,
     /// The header of the PROXY protocol for new connections. `None`: no header.
     pub send_proxy: Option<ProxyVersion>,
@@ -39,7 +39,7 @@ pub struct ServiceSpec {
     /// Length of each of the service's two halves in SLOTS: see `slot_allocator`. The length only
     /// depends on the configuration.
     pub half_length: u32,
-    /// All servers with a known network route.
+    /// All servers with a known network route, once for each of their targets.
     pub servers: Vec<ServerSpec>,
 }
 
@@ -81,6 +81,8 @@ pub struct ServerSpec {
     pub server: SocketAddr,
     /// Route to the server.
     pub next_hop: NextHop,
+    /// How packets reach the server.
+    pub mode: Mode,
     /// Weight, relative to the other servers.
     pub weight: u32,
     /// Limit of open connections. `None`: no limit.
@@ -232,7 +234,7 @@ fn add_targets(
 ) -> Vec<UsableTarget> {
     let mut members = Vec::new();
     for server_spec in &spec.servers {
-        let mode = server_spec.next_hop.mode(spec.mode);
+        let mode = server_spec.mode;
         let Some(id) = ids.target_id(service, server_spec.server, mode) else {
             without_room.push((spec.listen, Some(server_spec.server)));
             continue;

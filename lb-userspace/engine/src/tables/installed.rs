@@ -158,6 +158,8 @@ pub struct Settings {
     pub is_proxied: bool,
     /// True if clients on this host connect to the proxy while an agent runs.
     pub proxies_local_clients: bool,
+    /// True if the service stops when the [lease](lb_common::tables::lease) ends.
+    pub needs_agent: bool,
 }
 
 /// The installed or the desired contents of the BPF maps. When the agent starts, the installed

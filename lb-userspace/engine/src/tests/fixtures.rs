@@ -1,6 +1,5 @@
 //! Configurations and events for the engine's tests.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -99,7 +98,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         on_full: RejectAction::Reset,
         retries: Service::RETRIES,
         source: SourceLimits::default(),
-        rules: BTreeMap::new(),
+        rules: lb_config::AccessRules::default(),
         on_change: if route == Route::Leader {
             ConnectionAction::Reset
         } else {
@@ -109,6 +108,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         drain_timeout: Service::DRAIN_TIMEOUT,
         quiet_time: lb_config::QuietTime::Off,
         idle_timeout: Service::IDLE_TIMEOUT,
+        min_idle_timeout: Service::MIN_IDLE_TIMEOUT,
         accept_proxy: Vec::new(),
         on_idle: OnIdle::Reset,
         local_clients: LocalPath::Connect,
@@ -128,7 +128,7 @@ pub fn config(services: &[Service]) -> Config {
         cgroup: LocalClients::default(),
         hook: Hook::XdpNative,
         vips: Vips::default(),
-        firewall: None,
+        firewall: lb_config::Firewall::Bypass,
         on_stop: OnStop::default(),
         limits: Limits::default(),
         timeouts: Timeouts::default(),
@@ -274,6 +274,11 @@ pub fn checked(now: Instant, number: u8, response: Response) -> Event {
                 }
                 _ => None,
             },
+            only_service_port_fails: matches!(
+                response,
+                Response::LeaderWithServicePortRefused(_)
+                    | Response::LeaderWithServicePortTimeout(_)
+            ),
         },
     }
 }
@@ -334,5 +339,18 @@ pub fn clock() -> lb_config::Clock {
         unix_ms: 1_800_000_000_000,
         boot_id: 1,
         uptime_ms: 60_000,
+    }
+}
+
+/// Returns the settings of a pair of balancers.
+pub fn pair() -> lb_config::Peers {
+    lb_config::Peers {
+        balancers: vec![[10, 0, 1, 1].into(), [10, 0, 1, 2].into()],
+        key_file: lb_config::FileReference {
+            path: "/key".into(),
+            offset: 0,
+        },
+        active: lb_config::ActiveBalancers::default(),
+        delivery: lb_config::Delivery::default(),
     }
 }

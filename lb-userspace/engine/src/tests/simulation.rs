@@ -421,7 +421,7 @@ proptest! {
         let mut after = before.clone();
         after.algorithm = Algorithm::LeastConnections;
         after.max_connections = Some(10);
-        after.rules = [("10.0.0.0/8".parse().unwrap(), Access::Allow)].into();
+        after.rules.prefixes = [("10.0.0.0/8".parse().unwrap(), Access::Allow)].into();
         let mut edited = config(&[write.clone(), after]);
         let pool = edited.pools.values_mut().next().unwrap();
         for (server, weight) in pool.servers.iter_mut().zip([5, 3, 2]) {
@@ -438,9 +438,9 @@ proptest! {
             let service = services.find(|service| service.listen == *listen).unwrap();
             prop_assert_eq!(entry.settings.algorithm, service.algorithm);
             prop_assert_eq!(entry.settings.max_connections, service.max_connections);
-            prop_assert_eq!(entry.settings.rules, service.default_access());
+            prop_assert_eq!(entry.settings.rules, service.rules.default_access());
             let rules = tables.rules.keys().filter(|(id, _)| *id == entry.id);
-            prop_assert_eq!(rules.count(), service.rules.len());
+            prop_assert_eq!(rules.count(), service.rules.prefixes.len());
         }
     }
 

@@ -115,6 +115,7 @@ impl Answer {
                 report.may_follow,
                 report.is_error,
                 report.is_disconnected,
+                report.runs_as_replica,
                 ids,
             )
         }

@@ -96,7 +96,9 @@ pub(super) struct Facts<'a> {
     /// The servers that claim to lead.
     pub(super) claimants: Vec<usize>,
     pub(super) vote: Option<Vote>,
-    /// The server that the vote names.
+    /// The server at the address in the vote.
+    pub(super) nominee: Option<usize>,
+    /// That server, unless the Sentinels may mean another one with the same address.
     pub(super) voted: Option<usize>,
     /// When a claim, the vote or the word of a peer last changed in a way that concerns the leader.
     pub(super) changed_at: Option<Instant>,
@@ -241,8 +243,8 @@ impl<'a> Facts<'a> {
         let vote = case
             .sentinels
             .and_then(|sentinels| sentinels.vote(&case, &voters));
-        let voted = vote.as_ref().and_then(|vote| case.index_at(vote.address));
-        let voted = voted.map(|index| aliases[index].unwrap_or(index));
+        let nominee = vote.as_ref().and_then(|vote| case.index_at(vote.address));
+        let nominee = nominee.map(|index| aliases[index].unwrap_or(index));
         let terms = voters
             .iter()
             .filter_map(|&voter| case.servers[voter].answer?.report.term);
@@ -272,10 +274,12 @@ impl<'a> Facts<'a> {
             aliases,
             voters,
             vote,
-            voted,
+            nominee,
+            voted: None,
             changed_at,
         };
         facts.claimants = facts.all().filter(|&index| facts.claims(index)).collect();
+        facts.voted = nominee.filter(|&index| facts.is_meant_by_vote(index));
         facts
     }
 
@@ -308,7 +312,7 @@ impl<'a> Facts<'a> {
     /// has led or followed.
     pub(super) fn term(&self, index: usize) -> Option<u64> {
         let voice = &self.servers[index];
-        let vote = self.vote.as_ref().filter(|_| self.voted == Some(index));
+        let vote = self.vote.as_ref().filter(|_| self.nominee == Some(index));
         let reported = voice.answer.and_then(|answer| answer.report.term);
         let remembered = voice.word.and_then(|word| word.claim.term);
         vote.map(|vote| vote.epoch).or(reported).or(remembered)

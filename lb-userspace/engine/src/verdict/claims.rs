@@ -210,7 +210,7 @@ impl Facts<'_> {
             _ if self.writer == Some(index) || asked.is_none() => return Reason::Leads(merit),
             _ if self.is_starting => Wait::FirstChecks,
             (Some(vote), _) if self.voted == Some(index) && asked < Some(vote.since) => Wait::Check,
-            (Some(vote), _) if vote.awaits_server(self, self.voted) => Wait::FirstChecks,
+            (Some(vote), _) if self.awaits_nominee(vote) => Wait::FirstChecks,
             // With a newer term, the old leader has already been replaced.
             _ if !voice.is_up && self.term(index) <= self.record.term => Wait::Rise,
             _ if merit != Merit::HealthyCluster && self.awaits_last(index) => Wait::LastLeader,

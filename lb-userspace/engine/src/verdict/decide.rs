@@ -239,6 +239,9 @@ impl Decision<'_> {
         let has_long_denied = facts.bare_denial(index).is_some_and(|denial| {
             denial.asked >= denial.since.max(facts.selected_at) + SETTLE_TIME
         });
+        // After a failover, the old primary keeps its role and its followers for a moment.
+        let may_be_successor = facts.is_doubtful_nominee(index)
+            && (facts.vote.as_ref()).is_some_and(|vote| facts.now < vote.since + SETTLE_TIME);
         let is_stranger = match reason {
             Reason::NoClaim if has_long_denied => return Some(Note::Belongs),
             Reason::Follows(Link::Current) | Reason::Belongs => return Some(Note::Belongs),
@@ -247,6 +250,7 @@ impl Decision<'_> {
             }
             Reason::Follows(_) | Reason::Alias(_) => return None,
             Reason::Foreign if !claim.is_related_to(&winner) => voice.has_passed,
+            _ if may_be_successor => false,
             _ => {
                 claims
                     && (voice.origin == Origin::Found

@@ -35,18 +35,22 @@ impl Facts<'_> {
     /// Returns true if this server has long claimed the lock, while `winner` and all other members run
     /// as replicas of its cluster. Except in maintenance mode, one of them would have taken a free lock,
     /// so the claim is not stale. After a restore, they have a higher term than their leader, and so
-    /// cannot follow it.
+    /// cannot follow it, and soon fail their checks because of their lag.
     fn holds_undisputed_lock(&self, index: usize, winner: &Claim) -> bool {
-        let has_settled_as = |server, role| {
+        let settled = |server| {
             let answer = self.steady(server, SETTLE_TIME);
-            answer.is_some_and(|it| it.report.role == role && !it.report.is_in_maintenance)
+            answer.filter(|it| !it.report.is_in_maintenance)
         };
         let is_replica = |other| {
-            has_settled_as(other, Role::Replica) && self.cluster(other) == self.cluster(index)
+            settled(other).is_some_and(|it| {
+                let cluster = it.identity.cluster.as_ref().or(self.cluster(other));
+                (it.report.role == Role::Replica || it.report.runs_as_replica)
+                    && cluster == self.cluster(index)
+            })
         };
         let mut others = self.members().filter(|&other| other != index);
         self.evidence == Some(Evidence::Lock)
-            && has_settled_as(index, Role::Leader)
+            && settled(index).is_some_and(|it| it.report.role == Role::Leader)
             && self.index_at(winner.address).is_some_and(is_replica)
             && others.all(is_replica)
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::case::Case;
+use super::case::{Case, Facts};
 use crate::event::SentinelLeader;
 
 /// A Sentinel repeats its message every two seconds.
@@ -37,14 +37,45 @@ pub(crate) struct Vote {
     pub(crate) epoch: u64,
     pub(crate) since: Instant,
     pub(super) last_heard: Instant,
+    /// True if the server at `address` delivers this vote, too.
+    is_heard_on_primary: bool,
 }
 
-impl Vote {
-    /// Returns true if the named server is about to get its first check. `voted` is its index.
-    pub(super) fn awaits_server(&self, case: &Case<'_>, voted: Option<usize>) -> bool {
-        voted.map_or(case.now < self.since + JOIN_TIME, |index| {
-            case.servers[index].is_unchecked
-        })
+impl Facts<'_> {
+    /// Returns true if the Sentinels mean this server, which has the address in their vote. They may use
+    /// a private network, whose addresses lead this balancer to unrelated servers.
+    pub(super) fn is_meant_by_vote(&self, index: usize) -> bool {
+        let Some(vote) = &self.vote else {
+            return false;
+        };
+        let has_follower = |leader| self.all().any(|other| self.follows(other, leader));
+        // An unrelated server can have Sentinels of its own, with the same name for their primary.
+        let is_working_primary = |&other: &usize| {
+            self.is_named(other)
+                && has_follower(other)
+                && self.term(other).is_none_or(|term| term >= vote.epoch)
+        };
+        self.is_known(index)
+            || self.servers[index].heard_by.is_some()
+            || has_follower(index)
+            || vote.is_heard_on_primary && !self.claimants.iter().any(is_working_primary)
+    }
+
+    /// Returns true if a server has the address in the vote, but may be unrelated to the Sentinels.
+    pub(super) fn is_doubtful_nominee(&self, index: usize) -> bool {
+        self.nominee == Some(index) && self.voted.is_none()
+    }
+
+    /// Returns true if the server at the address in the vote is about to get its first check, or to
+    /// deliver its first message.
+    pub(super) fn awaits_nominee(&self, vote: &Vote) -> bool {
+        let Some(index) = self.nominee else {
+            return self.now < vote.since + JOIN_TIME;
+        };
+        self.servers[index].is_unchecked
+            || self.is_doubtful_nominee(index)
+                && self.claimants.contains(&index)
+                && self.now < vote.since + SILENCE_MAX
     }
 }
 
@@ -110,6 +141,7 @@ impl Sentinels {
             epoch: message.term,
             since: heard.since,
             last_heard: *heard.on.values().max()?,
+            is_heard_on_primary: heard.on.contains_key(&message.address),
         })
     }
 }

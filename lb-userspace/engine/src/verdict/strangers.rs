@@ -21,6 +21,7 @@ impl Facts<'_> {
         };
         match voice.origin {
             Origin::Named if !voice.is_removed => true,
+            _ if self.is_doubtful_nominee(index) => false,
             // After a migration, the Sentinels of the source still name it.
             Origin::Found if self.claimants.iter().any(has_all) => false,
             _ if self.is_backed(index) || self.voted == Some(index) || voice.heard_by.is_some() => {

@@ -23,8 +23,8 @@ pub use rules::{predict_rule_concerns, watch_rules};
 use source_ports::ReservedPorts;
 pub use source_ports::SparePorts;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::hook::{HookAdvice, LINK_WARNING};
@@ -33,13 +33,6 @@ use super::{default_interfaces, lro};
 
 /// Time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Timeout for each check.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The pause after a check of the firewall is this many times as long as the check took. This
-/// limits the CPU time, because there may be thousands of rules.
-const FIREWALL_PAUSE_FACTOR: u32 = 200;
 
 /// The part of the configuration that the checks need.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +47,7 @@ struct Settings {
     proxied: BTreeSet<SocketAddr>,
     /// The servers that have the port of a service.
     servers: BTreeSet<SocketAddr>,
-    firewall: Option<Firewall>,
+    firewall: Firewall,
     /// The source ports for connections to servers. `None` if they need not be reserved, because
     /// all source addresses are VIPs, or only the proxy is used.
     snat_ports: Option<RangeInclusive<u16>>,
@@ -89,24 +82,15 @@ impl Settings {
             snat_ports: may_collide.then(|| config.snat.ports.clone()),
         }
     }
-
-    /// Returns true if clients bypass the firewall, and the configuration does not ask for this.
-    fn may_surprise(&self) -> bool {
-        let mut listeners = self.listeners.iter();
-        self.firewall.is_none() && listeners.any(|listen| !listen.ip().is_loopback())
-    }
 }
 
-/// Returns the warnings about the firewall and about other programs that an agent with `config` would
-/// have. An agent that runs now has the listeners at `own`. Runs programs, and waits for them.
+/// Returns the warnings about other programs that an agent with `config` would have. An agent that runs
+/// now has the listeners at `own`.
 #[must_use]
 pub fn predict_concerns(config: &Config, nics: &Nics, own: &[SocketAddr]) -> Vec<Concern> {
     let settings = Settings::of(config);
-    let has_nic = !config.interfaces.is_empty() || config.needs_default_interfaces();
-    let is_bypassed = has_nic && settings.may_surprise() && firewall::filters_input();
     let mut concerns = Vec::from_iter(shadowed_ports::check(nics, &settings));
     concerns.extend(shadowed_ports::predict_conflict(config, own));
-    concerns.extend(is_bypassed.then(firewall_concern));
     concerns
 }
 
@@ -150,6 +134,7 @@ pub async fn predict_hook_concern(config: &Config, nics: &Nics) -> Option<Concer
             config.interfaces.join(", ")
         ),
         mend: format!("{LINK_WARNING}."),
+        manual: "guides/network.md#hooks".to_owned(),
     })
 }
 
@@ -171,6 +156,7 @@ pub async fn predict_source_concern(config: &Config, nics: &Nics) -> Option<Conc
                 what: format!("The servers of {} must answer to {vip}, but are in another network.", service.name),
                 mend: "Unless they have a route to it, set `snat.address` to a free address in their network, \
                        and run `lb init --keepalived` again; or set `mode = \"proxy\"`.".to_owned(),
+                manual: "reference/peers.md#source-address".to_owned(),
             });
         }
     }
@@ -199,9 +185,6 @@ impl HostChecks {
         let checker = Checker {
             nics: nics.clone(),
             reserved_ports: Arc::clone(&reserved_ports),
-            firewall: None,
-            firewall_due: Instant::now(),
-            firewall_search: None,
         };
         let mut task = JoinSet::new();
         task.spawn(missed_clients.clone().watch(receiver.clone(), nics));
@@ -244,17 +227,12 @@ impl HostChecks {
 struct Checker {
     nics: NicUpdates,
     reserved_ports: Arc<Mutex<ReservedPorts>>,
-    /// The last result for the firewall.
-    firewall: Option<Concern>,
-    firewall_due: Instant,
-    /// The start of the current search for firewall rules, and its thread.
-    firewall_search: Option<(Instant, JoinHandle<bool>)>,
 }
 
 impl Checker {
     /// Runs the checks until the receiver of the results is dropped.
     async fn run(
-        mut self,
+        self,
         mut settings: watch::Receiver<Settings>,
         results: watch::Sender<Vec<Concern>>,
     ) {
@@ -264,7 +242,7 @@ impl Checker {
             // The proxy may not have closed the listener of a service that has just left it.
             current.listeners.retain(|listen| !proxied.contains(listen));
             proxied.clone_from(&current.proxied);
-            let concerns = self.check(&current).await;
+            let concerns = self.check(&current);
             let previous_concerns = results.send_replace(concerns.clone());
             for concern in concerns
                 .iter()
@@ -280,12 +258,12 @@ impl Checker {
             }
             tokio::select! {
                 () = sleep(CHECK_INTERVAL) => {}
-                Ok(()) = settings.changed() => self.firewall_due = Instant::now(),
+                Ok(()) = settings.changed() => {}
             }
         }
     }
 
-    async fn check(&mut self, settings: &Settings) -> Vec<Concern> {
+    fn check(&self, settings: &Settings) -> Vec<Concern> {
         let nics = Arc::clone(&self.nics.borrow());
         let mut concerns = Vec::from_iter(shadowed_ports::check(&nics, settings));
         if settings.interfaces.is_empty() {
@@ -294,39 +272,8 @@ impl Checker {
         concerns.extend(other_nics::check(&nics, settings));
         let ports = settings.snat_ports.as_ref();
         let ports = ports.and_then(|ports| self.reserved_ports.lock().check(ports));
-        self.check_firewall(settings).await;
-        let concerns = concerns.into_iter().chain(ports);
-        concerns.chain(self.firewall.clone()).collect()
-    }
-
-    /// Searches the firewall's rules if this is due. If the search takes too long, the last result
-    /// stays, and no other search starts until the slow search has ended.
-    async fn check_firewall(&mut self, settings: &Settings) {
-        if !settings.may_surprise() {
-            self.firewall = None;
-            return;
-        }
-        if self.firewall_search.is_none() && self.firewall_due <= Instant::now() {
-            let search = spawn_blocking(firewall::filters_input);
-            self.firewall_search = Some((Instant::now(), search));
-        }
-        if let Some((search_start, search)) = &mut self.firewall_search
-            && let Ok(found) = timeout(CHECK_TIMEOUT, search).await
-        {
-            self.firewall_due = Instant::now() + search_start.elapsed() * FIREWALL_PAUSE_FACTOR;
-            self.firewall = found.unwrap_or(false).then(firewall_concern);
-            self.firewall_search = None;
-        }
-    }
-}
-
-fn firewall_concern() -> Concern {
-    Concern {
-        urgency: Urgency::Soon,
-        what: "This host has a firewall, but connections through lb bypass it.".to_owned(),
-        mend: "Allow your clients in the firewall, set `firewall = \"obey\"`, and restart lb. To \
-               keep the bypass, set `firewall = \"bypass\"`."
-            .to_owned(),
+        concerns.extend(ports);
+        concerns
     }
 }
 

@@ -12,6 +12,7 @@ mod changes;
 mod gateways;
 mod host_only;
 mod link;
+mod marks;
 mod moves;
 mod neighbour_table;
 mod own_macs;
@@ -24,12 +25,14 @@ use std::time::Duration;
 
 use changes::Change;
 pub use changes::NetlinkChanges;
-pub use gateways::{Way, find_gateways};
+pub use gateways::{Way, find_gateways, gateways_of};
 use lb_common::tables::target::Hop;
 use lb_common::wire::addr::Mac;
 use lb_config::{Config, Mode, PoolName, Service};
 use lb_engine::{Event, NextHop};
 pub use link::{LinkState, explain_down, read_link, virtual_link_kinds};
+use marks::RuleMarks;
+pub use marks::routed_marks;
 pub use moves::{Move, NeighbourMove};
 use neighbour_table::{Neighbour, NeighbourKey, read_neighbours, request_resolution};
 pub use own_macs::HostMacs;
@@ -137,6 +140,11 @@ pub struct NextHopWatcher {
     has_routing_changed: bool,
     callbacks: Callbacks,
     routes: BTreeMap<IpAddr, Route>,
+    rule_marks: RuleMarks,
+    /// The marks for which a server has another route. Most servers have no entry.
+    routed_marks: BTreeMap<IpAddr, BTreeSet<u32>>,
+    /// Servers whose `routed_marks` the engine may lack.
+    unreported_marks: BTreeSet<IpAddr>,
     /// Number of refreshes so far.
     refresh_count: usize,
     /// True if the last refresh found all routes, without asking the kernel to resolve a neighbour.
@@ -211,6 +219,9 @@ impl NextHopWatcher {
             has_routing_changed: true,
             callbacks,
             routes: BTreeMap::new(),
+            rule_marks: RuleMarks::default(),
+            routed_marks: BTreeMap::new(),
+            unreported_marks: BTreeSet::new(),
             refresh_count: 0,
             is_complete: false,
             reported: BTreeSet::new(),
@@ -269,6 +280,7 @@ impl NextHopWatcher {
     fn clear_routes(&mut self) {
         self.has_routing_changed = true;
         self.routes.clear();
+        self.rule_marks = RuleMarks::default();
         self.is_complete = false;
     }
 
@@ -290,6 +302,9 @@ impl NextHopWatcher {
         self.routes.retain(|server, _| servers.contains(server));
         self.last_warnings
             .retain(|server, _| servers.contains(server));
+        self.routed_marks
+            .retain(|server, _| servers.contains(server));
+        self.unreported_marks = self.routed_marks.keys().copied().collect();
         self.reported.clear();
         self.is_complete = false;
         self.watched = watched;
@@ -331,6 +346,11 @@ impl NextHopWatcher {
             };
             let route_state =
                 with_timeout(self.find_route(server, &mut requested_neighbours)).await;
+            if self.unreported_marks.remove(&server) {
+                let marks = self.routed_marks[&server].clone();
+                // This fails only if the main loop has ended.
+                let _ = events.send(Event::MarksRouted { server, marks }).await;
+            }
             all_known &= matches!(route_state, Ok(RouteState::Known(_)));
             // A notification reports a new MAC address, so a dead server needs no polling.
             let is_pending = matches!(

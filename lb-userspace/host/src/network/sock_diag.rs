@@ -1,8 +1,10 @@
 //! The netlink protocol sock_diag, with which `ss` lists the sockets of a host.
 
-use std::io;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
+use std::path::Path;
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, send};
@@ -22,6 +24,8 @@ pub const SOCKET_ID_LENGTH: usize = 48;
 
 /// Size of `struct nlmsghdr`.
 const HEADER_LENGTH: usize = 16;
+/// The offset of the inode in `struct inet_diag_msg`.
+const INODE: usize = 68;
 /// The state TCP_LISTEN, as a filter for requests.
 const LISTENING: u32 = 1 << 10;
 
@@ -54,6 +58,30 @@ impl DiagSocket {
     /// Returns the addresses on which sockets of this `protocol` listen. For `/proc/net/tcp`, the kernel
     /// would also read its table of connections, which takes milliseconds even if it is empty.
     pub fn listeners(&self, protocol: u8) -> io::Result<Vec<SocketAddr>> {
+        self.find_listeners(protocol, |_| true)
+    }
+
+    /// Returns the addresses of the TCP listeners that a process has open.
+    pub fn listeners_of(&self, pid: u32) -> io::Result<Vec<SocketAddr>> {
+        let mut files = BTreeSet::new();
+        for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
+            match fs::read_link(entry?.path()) {
+                Ok(target) => drop(files.insert(target)),
+                // The process has closed the file meanwhile.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.find_listeners(IPPROTO_TCP, |inode| {
+            files.contains(Path::new(&format!("socket:[{inode}]")))
+        })
+    }
+
+    fn find_listeners(
+        &self,
+        protocol: u8,
+        has_inode: impl Fn(u32) -> bool,
+    ) -> io::Result<Vec<SocketAddr>> {
         let mut listeners = Vec::new();
         for family in [AF_INET, AF_INET6] {
             let mut body = vec![family, protocol, 0, 0];
@@ -61,7 +89,9 @@ impl DiagSocket {
             body.extend([0; SOCKET_ID_LENGTH]);
             self.send_message(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body)?;
             self.read_responses(|message| {
-                listeners.extend(parse_addresses(message).map(|[local, _]| local));
+                if u32_at(message, INODE).is_some_and(&has_inode) {
+                    listeners.extend(parse_addresses(message).map(|[local, _]| local));
+                }
             })?;
         }
         Ok(listeners)

@@ -1,13 +1,15 @@
 //! Adds missing VIPs to the NIC, announces them to the network, and removes them at the end.
 //!
-//! Addresses that the host already has are not changed. With `vips = "external"`, another program
-//! manages the VIPs, so nothing is added or announced.
+//! Addresses that the host already has are not changed, and a VIP waits while another host has it.
+//! With `vips = "external"`, another program manages the VIPs, so nothing is added or announced.
 //!
 //! VIPs may get lost, for example when a network manager restarts, a link goes down or a NIC is
 //! recreated. The kernel then sends a notification, and a task adds them again.
 
 mod address;
+mod conflicts;
 mod frame;
+mod probe;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,6 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use address::addresses;
+use conflicts::Conflicts;
+use ipnet::IpNet;
 use lb_common::wire::addr::Mac;
 use lb_engine::{NicVips, UnconfiguredVips};
 use rtnetlink::{Handle, MulticastGroup};
@@ -63,6 +67,7 @@ impl VipManager {
             wanted: BTreeSet::new(),
             added: BTreeSet::new(),
             announced: BTreeSet::new(),
+            conflicts: Conflicts::default(),
             schedule: AnnouncementSchedule::default(),
             problems: problem_sender,
         }));
@@ -95,16 +100,18 @@ impl VipManager {
         }
     }
 
-    /// Adds each of the `wanted` VIPs to the NIC, unless the host already has it.
+    /// Adds each of the `wanted` VIPs to the NIC, unless this host or another one has it.
     ///
     /// # Errors
     /// The kernel rejected an address. Other addresses may have been added.
     pub async fn add_missing(&self, wanted: &BTreeSet<IpAddr>) -> io::Result<()> {
         let missing = self.vips.lock().await.add_missing(wanted).await;
-        match missing.map_err(io::Error::other)?.pop_first() {
-            None => Ok(()),
-            Some((vip, why)) => Err(io::Error::other(format!("{vip}: {why}"))),
+        for (vip, obstacle) in missing.map_err(io::Error::other)? {
+            if let Obstacle::Rejected(why) = obstacle {
+                return Err(io::Error::other(format!("{vip}: {why}")));
+            }
         }
+        Ok(())
     }
 
     /// Returns the problems on this host that prevent clients from reaching the VIPs, one sentence
@@ -144,6 +151,17 @@ async fn refresh_vips(vips: Arc<Mutex<Vips>>, mut changes: NetlinkChanges) {
     }
 }
 
+/// Why a VIP is not on the NIC.
+#[derive(Debug)]
+enum Obstacle {
+    /// No probe can be sent, because the link is down.
+    NoLink,
+    /// Another host has the address, or may have it.
+    InUse(String),
+    /// The kernel has rejected the address.
+    Rejected(String),
+}
+
 #[derive(Debug)]
 struct Vips {
     handle: Handle,
@@ -159,6 +177,7 @@ struct Vips {
     added: BTreeSet<IpAddr>,
     /// The VIPs that were announced.
     announced: BTreeSet<IpAddr>,
+    conflicts: Conflicts,
     schedule: AnnouncementSchedule,
     problems: watch::Sender<Vec<String>>,
 }
@@ -203,7 +222,7 @@ impl Vips {
     }
 
     /// Adds each of the `wanted` VIPs to the NIC, unless the host already has it. Returns the VIPs
-    /// that cannot be added, with the reason.
+    /// that are still missing.
     ///
     /// While the first NIC is missing, another NIC gets the VIPs. When the first NIC is back, they
     /// are added to it, too: for IPv6, the host only answers neighbour solicitations on the NIC
@@ -211,8 +230,7 @@ impl Vips {
     async fn add_missing(
         &mut self,
         wanted: &BTreeSet<IpAddr>,
-    ) -> Result<BTreeMap<IpAddr, String>, rtnetlink::Error> {
-        let mut missing = BTreeMap::new();
+    ) -> Result<BTreeMap<IpAddr, Obstacle>, rtnetlink::Error> {
         let assigned = addresses(&self.handle, None).await?;
         let Interface { name, index } = self.interface();
         let other_nics: Vec<u32> = self
@@ -221,21 +239,30 @@ impl Vips {
             .map(|other| other.index)
             .filter(|other| *other != index)
             .collect();
+        let (mut absent, mut moved) = (BTreeSet::new(), BTreeSet::new());
         for &vip in wanted {
             let existing = assigned.iter().filter(|existing| existing.address == vip);
             let (on_other_nics, kept): (Vec<_>, Vec<_>) = existing.partition(|existing| {
                 existing.is_added_by_lb && other_nics.contains(&existing.message.header.index)
             });
-            if !kept.is_empty() {
+            match (kept.is_empty(), on_other_nics.is_empty()) {
+                (true, true) => absent.insert(vip),
+                (true, false) => moved.insert(vip),
+                (false, _) => continue,
+            };
+        }
+        let mut missing = self.probe(&absent).await?;
+        for &vip in absent.union(&moved) {
+            if missing.contains_key(&vip) {
                 continue;
             }
             let interface = &name;
             if let Err(error) = address::add(&self.handle, index, vip).await {
-                missing.insert(vip, self.explain_add_error(vip, &error));
+                missing.insert(vip, Obstacle::Rejected(self.explain_add_error(vip, &error)));
                 continue;
             }
             self.added.insert(vip);
-            if self.announced.remove(&vip) && on_other_nics.is_empty() {
+            if self.announced.remove(&vip) && absent.contains(&vip) {
                 warn!(%vip, interface, "the VIP was removed from the interface; it is added again");
                 self.events.report_recovery(format!(
                     "the VIP {vip} was removed from {name}, and is added again"
@@ -245,6 +272,42 @@ impl Vips {
             }
         }
         Ok(missing)
+    }
+
+    /// Probes for `vips`, and returns those that must not be added now.
+    async fn probe(
+        &mut self,
+        vips: &BTreeSet<IpAddr>,
+    ) -> Result<BTreeMap<IpAddr, Obstacle>, rtnetlink::Error> {
+        if vips.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let Interface { name, index } = self.interface();
+        // A link without Ethernet addresses has no ARP.
+        let link = read_link(&self.handle, index).await?;
+        let Some(link) = link.filter(|link| link.mac.is_some()) else {
+            return Ok(BTreeMap::new());
+        };
+        let Some(mac) = link.reachable_mac() else {
+            return Ok(vips.iter().map(|&vip| (vip, Obstacle::NoLink)).collect());
+        };
+        let probed = self
+            .conflicts
+            .probe(&self.handle, (index, mac), vips.clone())
+            .await;
+        let obstacles = vips.iter().filter_map(|&vip| {
+            let why = match &probed {
+                Err(error) => format!("cannot find out whether another host has it: {error}"),
+                Ok(()) => format!(
+                    "another host, {}, answers for it; remove the address there, or change `listen`. \
+                     If that is proxy ARP, add the VIP by hand: `ip address add {} dev {name}`",
+                    self.conflicts.owner(vip)?,
+                    IpNet::from(vip)
+                ),
+            };
+            Some((vip, Obstacle::InUse(why)))
+        });
+        Ok(obstacles.collect())
     }
 
     /// Explains why `vip` cannot be added, and how to fix it.
@@ -281,11 +344,15 @@ impl Vips {
     }
 
     /// Logs problems that prevent clients from reaching the VIPs, if they have changed.
-    fn report_problems(&self, missing: &BTreeMap<IpAddr, String>) {
+    fn report_problems(&self, missing: &BTreeMap<IpAddr, Obstacle>) {
         let name = self.interface().name;
         let link = explain_down(&name, self.link.as_ref());
-        let missing = missing.iter();
-        let missing = missing.map(|(vip, why)| format!("the VIP {vip} is not on {name}: {why}"));
+        let missing = missing.iter().filter_map(|(vip, obstacle)| match obstacle {
+            Obstacle::NoLink => None,
+            Obstacle::InUse(why) | Obstacle::Rejected(why) => {
+                Some(format!("the VIP {vip} is not on {name}: {why}"))
+            }
+        });
         let problems: Vec<String> = link.into_iter().chain(missing).collect();
         self.problems.send_if_modified(|reported| {
             for problem in problems

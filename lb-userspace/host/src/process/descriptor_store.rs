@@ -8,8 +8,9 @@
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Seek as _, Write as _};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, FromRawFd as _, OwnedFd, RawFd};
 use std::os::unix::net::UnixDatagram;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
@@ -24,6 +25,9 @@ const NAME: &str = "proxy";
 
 /// Maximum number of descriptors in one message (`SCM_MAX_FD`).
 const BATCH: usize = 253;
+
+/// True after [`take`] has closed the descriptors of the service manager. A start can have two attempts.
+static IS_TAKEN: AtomicBool = AtomicBool::new(false);
 
 /// Returns true if there is a service manager.
 pub fn is_available() -> bool {
@@ -47,25 +51,67 @@ pub fn store(description: &[u8], descriptors: &[OwnedFd]) -> io::Result<()> {
 }
 
 /// Returns the description and the descriptors that the previous agent has stored, and removes them
-/// from the store. Must be called at most once.
+/// from the store.
 ///
 /// # Errors
 /// A system call failed, or this process may not open so many files.
 pub fn take() -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>)>> {
-    // Without any descriptor, there are no names either, which would be an error.
-    if sd_notify::listen_fds()?.len() == 0 {
-        return Ok(None);
-    }
-    let ours = sd_notify::listen_fds_with_names()?.filter(|(_, name)| name == NAME);
-    let receivers: Vec<OwnedFd> = ours
+    let passed = passed_receivers()?;
+    IS_TAKEN.store(true, Ordering::Relaxed);
+    let receivers: Vec<OwnedFd> = passed
+        .into_iter()
         // SAFETY: the service manager has passed these descriptors, and nothing else uses them.
-        .map(|(raw, _)| unsafe { OwnedFd::from_raw_fd(raw) })
+        .map(|raw| unsafe { OwnedFd::from_raw_fd(raw) })
         .collect();
     if receivers.is_empty() {
         return Ok(None);
     }
     sd_notify::notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(NAME)])?;
     unpack(&receivers).map(Some)
+}
+
+/// Returns the description that [`take`] would return. It stays in the store, also for a later agent.
+///
+/// # Errors
+/// A system call failed.
+pub fn peek_description() -> io::Result<Option<Vec<u8>>> {
+    for raw in passed_receivers()? {
+        // SAFETY: the service manager has passed this descriptor, and `take` has not closed it.
+        let receiver = unsafe { BorrowedFd::borrow_raw(raw) };
+        // The description is the first descriptor of the message with the number 0.
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let (mut control, mut number) = (RecvAncillaryBuffer::new(&mut space), [0; 4]);
+        let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
+        recvmsg(
+            receiver,
+            &mut [IoSliceMut::new(&mut number)],
+            &mut control,
+            flags,
+        )?;
+        if u32::from_le_bytes(number) == 0
+            && let Some(RecvAncillaryMessage::ScmRights(mut batch)) = control.drain().next()
+        {
+            return batch.next().map(read_description).transpose();
+        }
+    }
+    Ok(None)
+}
+
+/// Returns our descriptors among those that the service manager has passed, until they are taken.
+fn passed_receivers() -> io::Result<Vec<RawFd>> {
+    // Without any descriptor, there are no names either, which would be an error.
+    if IS_TAKEN.load(Ordering::Relaxed) || sd_notify::listen_fds()?.len() == 0 {
+        return Ok(Vec::new());
+    }
+    let ours = sd_notify::listen_fds_with_names()?.filter(|(_, name)| name == NAME);
+    Ok(ours.map(|(raw, _)| raw).collect())
+}
+
+fn read_description(descriptor: OwnedFd) -> io::Result<Vec<u8>> {
+    let (mut file, mut description) = (File::from(descriptor), Vec::new());
+    file.rewind()?;
+    file.read_to_end(&mut description)?;
+    Ok(description)
 }
 
 /// Sends the description as a file, and then the descriptors. Returns the receiving sockets: one has
@@ -141,10 +187,7 @@ fn unpack(receivers: &[OwnedFd]) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
         ));
     }
     let mut all = batches.into_iter().flat_map(|(_, batch)| batch);
-    let mut file = File::from(all.next().ok_or(io::ErrorKind::UnexpectedEof)?);
-    let mut description = Vec::new();
-    file.rewind()?;
-    file.read_to_end(&mut description)?;
+    let description = read_description(all.next().ok_or(io::ErrorKind::UnexpectedEof)?)?;
     Ok((description, all.collect()))
 }
 

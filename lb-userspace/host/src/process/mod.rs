@@ -1,7 +1,8 @@
-//! The process itself: its log, panics, memory, open files, state files, and systemd's
+//! The process itself: its command line, log, panics, memory, open files, state files, and systemd's
 //! descriptor store. `host_events` reports changes of the host.
 
 pub mod clock;
+pub mod command_line;
 pub mod descriptor_store;
 pub mod host_events;
 pub mod log;

@@ -17,12 +17,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use crate::process::host_events::HostEvents;
 use crate::process::state_directory::StateDirectory;
 
-/// Time between two searches for removed files.
+/// Time between two searches for removed and unwritten files.
 const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long new servers wait for their file, if the run directory may be on a disk. The next agent
@@ -38,6 +38,8 @@ pub struct StateFiles {
     state_dir: Option<Arc<StateDirectory>>,
     /// The files that could not be loaded.
     damaged: Arc<Mutex<Vec<PathBuf>>>,
+    /// The files whose last write into the run directory has failed, with the error.
+    unwritten: Arc<Mutex<BTreeMap<StateFile, String>>>,
     /// Each file has its own lock, so that the main loop does not wait for the history.
     files: Arc<Mutex<BTreeMap<StateFile, Arc<Mutex<Tracked>>>>>,
 }
@@ -94,16 +96,23 @@ impl StateFiles {
         self.state_dir.as_ref()?.problem()
     }
 
+    /// Returns why the run directory is not up to date.
+    pub fn run_dir_problem(&self) -> Option<String> {
+        let error = self.unwritten.lock().values().next()?.clone();
+        Some(format!("{}: {error}", self.run_dir.display()))
+    }
+
     /// Returns the files that this agent has set aside, until an operator deletes them.
     pub fn damaged(&self) -> Vec<PathBuf> {
         self.damaged.lock().clone()
     }
 
-    /// Waits a limited time for the state directory.
+    /// Waits a limited time for the state directory, and repeats failed writes.
     pub fn flush(&self) {
         if let Some(directory) = &self.state_dir {
             directory.wait(STOP_WAIT);
         }
+        self.repeat_failed_writes();
     }
 
     /// Returns the path of a file.
@@ -215,17 +224,40 @@ impl StateFiles {
         let path = &self.path(file);
         let result = write_file(path, file, tracked.content.as_deref());
         tracked.exists = path.exists();
+        match &result {
+            Ok(()) => self.unwritten.lock().remove(&file),
+            Err(error) => self.unwritten.lock().insert(file, error.to_string()),
+        };
         result
     }
 
-    /// Writes the files again that another program removes, for example `systemd-tmpfiles`, which
-    /// cleans directories below `/tmp`. Runs until the runtime ends.
+    fn repeat_failed_writes(&self) {
+        let files = Vec::from_iter(self.unwritten.lock().keys().copied());
+        for file in files {
+            let (path, tracked) = (self.path(file), self.tracked(file));
+            let mut tracked = tracked.lock();
+            let has_copy = |directory: &Arc<StateDirectory>| directory.wait(Duration::ZERO);
+            if self.write(file, &mut tracked).is_ok() {
+                info!(path = %path.display(), "the state file is saved again");
+            } else if self.copy_dir(file).is_some_and(has_copy) {
+                // The next agent would prefer the outdated file to the current copy.
+                tracked.exists = remove(&path).is_err();
+            }
+        }
+    }
+
+    /// Repeats failed writes, and writes the files again that another program removes, for example
+    /// `systemd-tmpfiles`, which cleans directories below `/tmp`. Runs until the runtime ends.
     pub async fn keep_restoring(self, events: HostEvents) {
         loop {
             sleep(RESTORE_INTERVAL).await;
             let (files, events) = (self.clone(), events.clone());
             // This fails only if the runtime ends.
-            let _ = spawn_blocking(move || files.restore_removed(&events)).await;
+            let _ = spawn_blocking(move || {
+                files.repeat_failed_writes();
+                files.restore_removed(&events);
+            })
+            .await;
         }
     }
 
@@ -363,6 +395,35 @@ mod tests {
         ]
         .map(|file| start().load_json::<u8>(file));
         assert_eq!(loaded, [1, 2, 0]);
+    }
+
+    #[test]
+    fn a_failed_write_is_reported_and_repeated_and_leaves_no_older_data() {
+        for has_state_dir in [true, false] {
+            let [run, state] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+            let start = || match has_state_dir {
+                true => StateFiles::with_state_dir(run.path(), state.path()),
+                false => StateFiles::new(run.path()),
+            };
+            let files = start();
+            files.save_json(StateFile::Clusters, &1).unwrap();
+            let obstacle = run.path().join("clusters.json.new");
+            fs::create_dir(&obstacle).unwrap();
+            files.save_json(StateFile::Clusters, &2).unwrap_err();
+            if let Some(directory) = &files.state_dir {
+                assert!(directory.wait(Duration::from_secs(60)));
+            }
+            files.repeat_failed_writes();
+            assert!(files.run_dir_problem().is_some());
+            // Without a copy, old data is better than none.
+            let newest = if has_state_dir { 2 } else { 1 };
+            assert_eq!(start().load_json::<u8>(StateFile::Clusters), newest);
+
+            fs::remove_dir(obstacle).unwrap();
+            files.repeat_failed_writes();
+            assert_eq!(files.run_dir_problem(), None);
+            assert_eq!(fs::read(files.path(StateFile::Clusters)).unwrap(), b"2");
+        }
     }
 
     #[test]

@@ -68,6 +68,20 @@ pub(super) fn parse_condition(proxy: &Proxy, words: &[String]) -> Option<AclTest
     Some(AclTest::Source(prefixes, unless))
 }
 
+/// Returns true if a condition tests who the client is: by its address, certificate or password.
+pub(super) fn tests_client(proxy: &Proxy, condition: &[String]) -> bool {
+    let acls = condition.iter();
+    let acls = acls.filter_map(|word| proxy.acls.get(word.trim_start_matches('!')));
+    let fetches = acls.flatten().map(|line| line.word(2));
+    let anonymous = condition.windows(2).filter(|pair| pair[0].ends_with('{'));
+    let mut fetches = fetches.chain(anonymous.map(|pair| pair[1].as_str()));
+    fetches.any(|fetch| {
+        fetch.split(',').next() == Some("src")
+            || fetch.starts_with("ssl_c_")
+            || fetch.starts_with("http_auth")
+    })
+}
+
 /// Parses a single ACL: its name, or a test in braces.
 fn parse_term(proxy: &Proxy, words: &[String], unless: bool) -> Option<AclTest> {
     let text = words.join(" ");
@@ -310,10 +324,13 @@ impl<'a> RuleReader<'a> {
                 ("reject", Some(AclTest::RateAbove(count))) => {
                     self.limit_rate(proxy, line, count, notes);
                 }
-                _ => {
+                (action, _) => {
                     let reason = "the rule is left out. `lb` can only check the client's address, and \
                                   limit its connections: see `allow`, `deny` and `source`";
-                    line.warn(reason, notes);
+                    match action {
+                        "accept" | "reject" => line.warn_about_access(reason, notes),
+                        _ => line.warn(reason, notes),
+                    }
                 }
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lb_config::text::parse_hex;
-use lb_config::{CheckKind, Method, Pattern, Protocol, RESERVED_HEADERS};
+use lb_config::{CheckKind, Login, Method, Pattern, Protocol, RESERVED_HEADERS};
 use regex::bytes::Regex;
 
 use super::databases::{self, Exchange};
@@ -12,7 +12,7 @@ use crate::address;
 use crate::limits::Size;
 use crate::line::Line;
 use crate::mapping::DIRECTIVES;
-use crate::model::{CheckRequest, Login, Notes, Role, RoleQuery};
+use crate::model::{CheckRequest, Notes, Role, RoleQuery};
 use crate::server_protocols::{self, MySqlLogin};
 use crate::systems;
 use crate::values::{are_statuses, invalid_value};

@@ -1,10 +1,10 @@
 //! Recognizes the `tcp-check` steps for Redis and PostgreSQL that a check in the database's own
 //! protocol can replace. All other steps are imported as bytes.
 
-use lb_config::{CheckKind, Condition, Expected, JsonTest, Pattern, Protocol};
+use lb_config::{CheckKind, Condition, Expected, JsonTest, Login, Password, Pattern, Protocol};
 
-use crate::model::{CheckRequest, KnownServer, Login, Role, RoleQuery};
-use crate::systems::{POSTGRESQL, REDIS};
+use crate::model::{CheckRequest, KnownServer, Role, RoleQuery};
+use crate::systems::{self, POSTGRESQL, REDIS};
 
 /// Consecutive `send` steps, and the `expect` steps after them.
 #[derive(Debug, Default)]
@@ -48,8 +48,8 @@ fn convert_redis(exchanges: &[Exchange]) -> Option<(CheckRequest, Option<Login>)
             ("AUTH", [user @ .., password], ["OK"]) if index == 0 && user.len() < 2 => {
                 login = Some(Login {
                     user: user.first().map(|user| (*user).to_owned()),
-                    password: Some((*password).to_owned()),
-                    database: None,
+                    password: Some(Password((*password).to_owned())),
+                    ..Login::default()
                 });
             }
             ("PING", [], ["PONG"]) => query.push("PING".to_owned()),
@@ -74,18 +74,23 @@ fn convert_redis(exchanges: &[Exchange]) -> Option<(CheckRequest, Option<Login>)
     };
     let condition = field.and_then(|field| field.split_once(':'));
     let condition = condition.map(|(field, value)| field_equals(field, value));
-    let check = |expect| CheckKind::Query {
+    let check = |query, expect| CheckKind::Query {
         protocol: Protocol::Redis,
-        query: query.clone(),
+        query,
         expect,
     };
-    let health = check(condition.clone());
+    let health = check(query.clone(), condition.clone());
     let Some(role) = role else {
         return Some((CheckRequest::Health(health), login));
     };
+    // Without the system's further queries, a server that the Sentinels know by another address would
+    // count as two servers. A query that the user may not send is skipped.
+    let further = systems::queries(REDIS).filter(|&it| !query.iter().any(|own| own == it));
+    let further = Vec::from_iter(further.map(str::to_owned));
+    query.extend(further);
     let kind = RoleQuery::Database {
         system: REDIS,
-        request: Box::new(check(None)),
+        request: Box::new(check(query, None)),
         leader: None,
         replica: condition.filter(|_| role == Role::Replica),
     };

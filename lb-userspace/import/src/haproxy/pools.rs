@@ -5,7 +5,9 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use lb_config::{Check as CheckDefaults, CheckKind, Observe, Route, ServerCheck};
+use lb_config::{
+    AgentCheck, Check as CheckDefaults, CheckKeys, CheckKind, Observe, Route, ServerCheck,
+};
 
 use super::check::ServerPorts;
 use super::proxy::Proxy;
@@ -62,10 +64,10 @@ pub(super) fn build_pool(proxy: &Proxy, name: String, listen: u16, notes: &mut N
     set_check_times(proxy, &usable_servers, &mut pool, notes);
     if !has_checks {
         // HAProxy uses such a server as soon as it is back.
-        (pool.check.rise, pool.check.down_interval) = (Some(1), Some(RETURN_INTERVAL));
+        (pool.check.keys.rise, pool.check.keys.down_interval) = (Some(1), Some(RETURN_INTERVAL));
     }
     set_send_proxy(&usable_servers, connect_port, &mut pool, notes);
-    let pool_interval = pool.check.interval.unwrap_or(CheckDefaults::INTERVAL);
+    let pool_interval = pool.check.keys.interval.unwrap_or(CheckDefaults::INTERVAL);
     // A server only gets its own `rise` or `fall` if the value differs from the pool's value.
     let own_threshold = |server: Option<u32>, pool: Option<u32>, default| {
         (server != pool).then_some(server.unwrap_or(default))
@@ -80,13 +82,17 @@ pub(super) fn build_pool(proxy: &Proxy, name: String, listen: u16, notes: &mut N
         }
         let interval = interval(server, notes);
         let (rise, fall) = thresholds(server, notes);
-        let rise = if has_checks { rise } else { pool.check.rise };
+        let rise = if has_checks {
+            rise
+        } else {
+            pool.check.keys.rise
+        };
         pool.servers.push(model::Server {
             name,
             address,
             check_port: connect_port
                 .or(options.port)
-                .filter(|port| Some(*port) != pool.check.port),
+                .filter(|port| Some(*port) != pool.check.keys.port),
             agent_port: options.agent_port.filter(|_| options.agent),
             weight: options.weight.filter(|weight| *weight != 1),
             max_connections: options.max_connections.filter(|count| *count > 0),
@@ -95,8 +101,8 @@ pub(super) fn build_pool(proxy: &Proxy, name: String, listen: u16, notes: &mut N
             track: options.track.clone(),
             check: ServerCheck {
                 interval: Some(interval).filter(|interval| *interval != pool_interval),
-                rise: own_threshold(rise, pool.check.rise, CheckDefaults::RISE),
-                fall: own_threshold(fall, pool.check.fall, CheckDefaults::FALL),
+                rise: own_threshold(rise, pool.check.keys.rise, CheckDefaults::RISE),
+                fall: own_threshold(fall, pool.check.keys.fall, CheckDefaults::FALL),
             },
         });
     }
@@ -127,7 +133,7 @@ fn set_send_proxy(
     }
     pool.send_proxy = version;
     if checks_send && (has_check_port || version.is_none()) {
-        pool.check.send_proxy = Some(true);
+        pool.check.keys.send_proxy = Some(true);
     }
 }
 
@@ -213,8 +219,8 @@ fn add_last_resort(pool: &mut Pool, fallback: &Pool) -> bool {
     let settings = |it: &Pool| {
         (
             addresses(it),
-            it.check.port,
-            it.check.tls.clone(),
+            it.check.keys.port,
+            it.check.keys.tls.clone(),
             it.send_proxy,
         )
     };
@@ -222,7 +228,7 @@ fn add_last_resort(pool: &mut Pool, fallback: &Pool) -> bool {
         && leader_checks::can_show_role(&lenient)
         && settings(pool) == settings(fallback);
     if is_possible {
-        pool.check.last_resort_path.clone_from(path);
+        pool.check.keys.last_resort_path.clone_from(path);
     }
     is_possible
 }
@@ -306,16 +312,16 @@ fn set_check(
     let settings = proxy.check.to_settings(ports, notes);
     pool.check.request = settings.request;
     leader_checks::convert(pool, proxy.has_leader_check);
-    pool.check.port = settings.port.or(ports.check);
+    pool.check.keys.port = settings.port.or(ports.check);
     pool.check.headers = settings.headers;
-    pool.check.login = settings.login;
+    pool.check.keys.login = settings.login;
     let mut servers = usable_servers.iter().map(|(server, _)| server);
     let has_check_port = servers.any(|server| server.options.port.or(settings.port).is_some());
     // HAProxy does not connect to the port for clients, unless a step of the check does.
     let checks_service_port = !has_check_port
         || settings.checks_service_port
-        || (pool.check.port.is_some() && pool.check.port == ports.service);
-    pool.check.service_port = (!checks_service_port).then_some(false);
+        || (pool.check.keys.port.is_some() && pool.check.keys.port == ports.service);
+    pool.check.keys.service_port = (!checks_service_port).then_some(false);
     set_check_tls(settings.tls, usable_servers, names, pool, notes);
     settings.port
 }
@@ -330,8 +336,8 @@ fn set_check_tls(
     notes: &mut Notes,
 ) {
     let tls = |server: &Server| server.options.check_tls(is_required);
-    pool.check.tls = usable_servers.first().and_then(|(server, _)| tls(server));
-    let Some(pool_tls) = &mut pool.check.tls else {
+    pool.check.keys.tls = usable_servers.first().and_then(|(server, _)| tls(server));
+    let Some(pool_tls) = &mut pool.check.keys.tls else {
         return;
     };
     let mut certificate_names = Vec::new();
@@ -411,7 +417,7 @@ fn set_check_times(
     // `timeout check` begins when the connection is established.
     let timeout = match proxy.check_timeout {
         None => interval,
-        Some(_) if pool.check.request == CheckRequest::CONNECT && pool.check.tls.is_none() => {
+        Some(_) if pool.check.request == CheckRequest::CONNECT && pool.check.keys.tls.is_none() => {
             connect_timeout
         }
         Some(timeout) => time("timeout check", timeout).max(connect_timeout),
@@ -423,7 +429,12 @@ fn set_check_times(
         time("agent-inter", agent.agent_interval.unwrap_or(default))
     });
     let (rise, fall) = thresholds(first, notes);
-    pool.check = Check {
+    let agent = AgentCheck {
+        interval: agent_interval.filter(|time| *time != interval),
+        send: agent.map_or(Vec::new(), |agent| agent.agent_send.clone()),
+        ..AgentCheck::default()
+    };
+    pool.check.keys = CheckKeys {
         interval: Some(interval).filter(|interval| *interval != CheckDefaults::INTERVAL),
         fast_interval: Some(fast_interval.unwrap_or(interval).min(interval)),
         down_interval: down_interval.filter(|down| *down != interval),
@@ -434,9 +445,8 @@ fn set_check_times(
         fall,
         // HAProxy begins each interval at the end of the last check.
         space_failures: Some(true),
-        agent_interval: agent_interval.filter(|time| *time != interval),
-        agent_send: agent.map_or(Vec::new(), |agent| agent.agent_send.clone()),
-        ..std::mem::take(&mut pool.check)
+        agent: Some(agent),
+        ..std::mem::take(&mut pool.check.keys)
     };
     set_circuit_breaker(first, &mut pool.check, notes);
     let pool_options = |options: &ServerOptions| {
@@ -471,11 +481,11 @@ fn set_circuit_breaker(server: &Server, check: &mut Check, notes: &mut Notes) {
     }
     let default = default_number("HAProxy", "error-limit");
     let limit = options.error_limit.unwrap_or(default);
-    check.observe = Some(Observe::Layer4);
-    check.error_limit = Some(clamp_count(server, "error-limit", limit, notes));
+    check.keys.observe = Some(Observe::Layer4);
+    check.breaker.error_limit = Some(clamp_count(server, "error-limit", limit, notes));
     // HAProxy uses the server again after `rise` checks, without a waiting time. So use the
     // shortest `open_time` that `lb` accepts.
-    check.open_time = Some(Duration::from_millis(100));
+    check.breaker.open_time = Some(Duration::from_millis(100));
     let reason = "HAProxy counts consecutive errors, and `lb` those within 10 s, even if other \
                   connections succeed";
     notes.warn_minor(server.line, directive, reason);

@@ -7,7 +7,7 @@ use lb_config::{QueueWhen, Route};
 
 use super::proxy::Proxy;
 use crate::mapping::default_number;
-use crate::model::{Pool, Service, SourceConfig};
+use crate::model::{Notes, Pool, Service, SourceConfig};
 
 /// HAProxy's pause before it tries the same server again, unless `timeout connect` is shorter.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -15,7 +15,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const QUEUE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sets what happens to connections if the servers refuse them, or are full.
-pub(super) fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service) {
+pub(super) fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service, notes: &mut Notes) {
     let longest = lb_config::Service::QUEUE_TIMEOUT_MAX;
     let [queue_timeout, connect_timeout] = [backend.queue_timeout, backend.connect_timeout]
         .map(|timeout| timeout.filter(|timeout| !timeout.is_zero()));
@@ -35,9 +35,17 @@ pub(super) fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service) {
 
     let [if_refused, if_full] = [if_refused, if_full].map(|time| Some(time?.min(longest)));
     // HAProxy has no queue for a backend without servers, so only the retries apply to an outage.
-    service.queue_timeout = if_refused.or(if_full);
-    service.full_queue_timeout = if_full.filter(|_| if_full > service.queue_timeout);
-    service.queue_when = (has_limit && retries == 0).then_some(QueueWhen::Full);
+    service.keys.queue_timeout = if_refused.or(if_full);
+    service.keys.full_queue_timeout = if_full.filter(|_| if_full > service.keys.queue_timeout);
+    service.keys.queue_when = (has_limit && retries == 0).then_some(QueueWhen::Full);
+    if let Some(time) = if_full.filter(|&time| Some(time) < if_refused) {
+        let reason = format!(
+            "clients of full servers wait for `queue_timeout` instead of {}, because that key also \
+             stands for the retries in an outage. Lower it if the shorter wait matters more",
+            humantime::format_duration(time)
+        );
+        notes.warn_minor(backend.line, "timeout queue", reason);
+    }
 }
 
 /// Lets pools find their leader while its clients wait. A retry of HAProxy needs no check, but `lb` only
@@ -45,14 +53,14 @@ pub(super) fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service) {
 pub(crate) fn check_while_clients_wait(source: &mut SourceConfig) {
     let waits_for_leader = |service: &&Service| {
         service.route == Route::Leader
-            && service.queue_timeout.is_some()
-            && service.queue_when.is_none()
+            && service.keys.queue_timeout.is_some()
+            && service.keys.queue_when.is_none()
     };
     let services = source.services.iter().filter(waits_for_leader);
     let names = BTreeSet::from_iter(services.map(|service| &service.pool));
     for pool in &mut source.pools {
-        if names.contains(&pool.name) && pool.check.fast_interval > Some(QUEUE_INTERVAL) {
-            pool.check.queue_interval = Some(QUEUE_INTERVAL);
+        if names.contains(&pool.name) && pool.check.keys.fast_interval > Some(QUEUE_INTERVAL) {
+            pool.check.keys.queue_interval = Some(QUEUE_INTERVAL);
         }
     }
 }

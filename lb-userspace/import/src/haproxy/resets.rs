@@ -62,7 +62,7 @@ pub(super) fn set_resets(
     // In `mode http`, HAProxy selects a server for each request, so no client stays on a server that
     // has lost its role. At layer 4, only the end of the connection moves a client.
     let is_per_request = backend.http_mode.is_some() && service.route != Route::Any;
-    service.on_down = match resets {
+    service.keys.on_down = match resets {
         false if is_per_request => None,
         false => Some(ConnectionAction::Keep),
         // The default can spare the sessions of a server that still runs.
@@ -71,18 +71,19 @@ pub(super) fn set_resets(
     // HAProxy does not count the servers of another section as backups.
     let has_backup = backend.servers.iter().any(|server| server.options.backup);
     let resets_backups = has_backup && backend.servers.iter().any(resets_backups);
-    service.on_change = match service.route {
-        Route::Leader => (!resets && !is_per_request).then_some(ConnectionAction::Keep),
+    service.keys.on_change = match service.route {
         Route::Replicas => resets.then_some(ConnectionAction::Reset),
         Route::Any => resets_backups.then_some(ConnectionAction::Reset),
-        Route::ReplicasFirst | Route::LeaderFirst => None,
+        // HAProxy keeps writers on a replaced leader by default, where their writes are lost.
+        Route::Leader | Route::ReplicasFirst | Route::LeaderFirst => None,
     };
     if service.route == Route::ReplicasFirst && resets {
         let reason = "connections to a replica stay open if it becomes the leader. `on_change = \
                       \"reset\"` resets them, but also those to the leader when a replica is back";
         notes.warn_minor(backend.line, "on-marked-down", reason);
     }
-    let has_order = service.algorithm == Some(Algorithm::First) && service.failback.is_none();
+    let has_order =
+        service.keys.algorithm == Some(Algorithm::First) && service.keys.failback.is_none();
     if service.route == Route::Any && resets_backups && has_order && pool.servers.len() > 2 {
         let reason = "`lb` resets connections whenever a preferred server is UP again, even if \
                       that server is a backup";

@@ -166,7 +166,10 @@ impl Builder<'_> {
             .word_after("interface")
             .is_some_and(|name| self.options.interfaces != [name])
         {
-            line.warn("the service is available on all interfaces of `lb`", notes);
+            line.warn_about_access("the service is available on all interfaces of `lb`", notes);
+        }
+        if line.word_after("verify") == Some("required") {
+            line.warn_about_access("`lb` asks no client for a certificate", notes);
         }
         report_bind_options(line, notes);
         // By default, Linux lets a socket on `::` accept IPv4 clients.
@@ -235,6 +238,7 @@ impl Builder<'_> {
         }
         let servers_min = preferred.as_ref().map_or(1, |(.., count)| *count);
         let has_ignored_rule = !splits.is_empty();
+        let tests_client = |line: &Line| access::tests_client(frontend, line.words_from(2));
         let select = |sections| Selection {
             sections,
             servers_min,
@@ -255,12 +259,18 @@ impl Builder<'_> {
             && let Some(leader) = self.leader_among(&names.collect(), port)
         {
             for line in splits {
-                line.warn_minor(ALL_TO_LEADER, &mut self.source.notes);
+                match tests_client(line) {
+                    true => line.warn_about_access(ALL_TO_LEADER, &mut self.source.notes),
+                    false => line.warn_minor(ALL_TO_LEADER, &mut self.source.notes),
+                }
             }
             return Some(select(Backend::new(leader)));
         }
         for line in splits {
-            line.warn(IGNORED_RULE, &mut self.source.notes);
+            match tests_client(line) {
+                true => line.warn_about_access(IGNORED_RULE, &mut self.source.notes),
+                false => line.warn(IGNORED_RULE, &mut self.source.notes),
+            }
         }
         let Some((line, name)) = selected else {
             let found = self
@@ -466,7 +476,7 @@ impl Builder<'_> {
                           to one server, and without a server, clients get a RST instead of a page";
             mode.warn_minor(reason, notes);
         }
-        service.idle_timeout = Some(frontend.idle_timeout(backend, notes));
+        service.keys.idle_timeout = Some(frontend.idle_timeout(backend, notes));
         for line in frontend
             .client_keepalives
             .iter()
@@ -474,26 +484,27 @@ impl Builder<'_> {
         {
             service.send_keepalives(line, notes);
         }
-        service.max_connections = max_connections;
+        service.keys.max_connections = max_connections;
         // Drop SYNs at the limit. Clients then retransmit them until a connection is free, as they
         // do if HAProxy is full.
-        service.on_full = has_limit.then_some(RejectAction::Drop);
+        service.keys.on_full = has_limit.then_some(RejectAction::Drop);
         if service.route != Route::Leader && pool.servers.len() > 1 {
             let retries = backend.retries.and_then(|count| u8::try_from(count).ok());
-            service.retries = retries.filter(|retries| *retries < lb_config::Service::RETRIES);
+            service.keys.retries = retries.filter(|retries| *retries < lb_config::Service::RETRIES);
             if let Some(line) = &backend.redispatch
-                && service.mode.is_none()
+                && service.keys.mode.is_none()
                 && is_balanced_in_connect(address, pool)
             {
                 line.warn_minor(NO_LOCAL_RETRIES, notes);
             }
         }
-        queue::set_queue(backend, pool, &mut service);
+        queue::set_queue(backend, pool, &mut service, notes);
         let is_ipv4 = address.is_ipv4();
         let rules = (frontend, backend);
         let access = access::read_access(self.stick_tables, rules, service.route, is_ipv4, notes);
         (service.allow, service.deny) = (access.allow, access.deny);
-        service.source = Some(access.source).filter(|source| *source != SourceLimits::default());
+        service.keys.source =
+            Some(access.source).filter(|source| *source != SourceLimits::default());
         if line
             .words
             .iter()
@@ -530,7 +541,7 @@ impl Builder<'_> {
             .servers
             .iter()
             .any(|server| server.max_connections.is_some());
-        service.algorithm = Some(
+        service.keys.algorithm = Some(
             match backend.balance.as_ref().map(|line| line.lowercase_word(1)) {
                 _ if uses_one_backup && regular_server_count < 2 => Algorithm::First,
                 None => Algorithm::RoundRobin,
@@ -571,16 +582,16 @@ impl Builder<'_> {
                 },
             },
         );
-        if uses_one_backup && service.algorithm != Some(Algorithm::First) {
+        if uses_one_backup && service.keys.algorithm != Some(Algorithm::First) {
             let reason = "`lb` uses all backups, and HAProxy only one at a time";
             notes.warn_minor(backend.line, format!("backups of {}", backend.name), reason);
         }
         match &backend.stick {
-            Some(Stickiness::Source { .. }) if service.algorithm == Some(Algorithm::First) => {
+            Some(Stickiness::Source { .. }) if service.keys.algorithm == Some(Algorithm::First) => {
                 notes.warn(backend.line, "stick on src", NO_AFFINITY);
             }
             Some(Stickiness::Source { table }) => {
-                service.algorithm = Some(Algorithm::SourceHash);
+                service.keys.algorithm = Some(Algorithm::SourceHash);
                 let table = table.as_ref().unwrap_or(&backend.name);
                 let found = self.stick_tables.get(table.as_str());
                 if found.is_none() {
@@ -591,11 +602,11 @@ impl Builder<'_> {
                 let expire = found.and_then(|table| table.expire);
                 let day = Duration::from_hours(24);
                 let second = Duration::from_secs(1);
-                service.affinity = Some(expire.unwrap_or(day).clamp(second, day));
+                service.keys.affinity = Some(expire.unwrap_or(day).clamp(second, day));
             }
             Some(Stickiness::AllClients) => {
-                service.algorithm = Some(Algorithm::First);
-                service.failback = Some(false);
+                service.keys.algorithm = Some(Algorithm::First);
+                service.keys.failback = Some(false);
                 let reason = "`lb` starts with the first working server: put the one that HAProxy uses now first";
                 notes.warn_minor(backend.line, "stick on", reason);
             }
@@ -627,9 +638,9 @@ fn order_fallback((main, fallback): (&Proxy, &Proxy), service: &mut Service, not
         return;
     }
     if uses_one_server(main) && uses_one_server(fallback) {
-        service.algorithm = Some(Algorithm::First);
+        service.keys.algorithm = Some(Algorithm::First);
     } else if uses_one_server(fallback)
-        || service.algorithm == Some(Algorithm::First)
+        || service.keys.algorithm == Some(Algorithm::First)
         || backups(main) + backups(fallback) > 0
     {
         let reason = format!(

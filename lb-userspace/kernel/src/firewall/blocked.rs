@@ -1,5 +1,6 @@
 //! The message about clients that the host has blocked.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -9,15 +10,31 @@ use lb_api::{Concern, Urgency};
 use lb_common::tables::firewall::Detour;
 use lb_host::network::nics::Nics;
 use parking_lot::Mutex;
+use tracing::warn;
 
 use super::Detours;
 
-/// How long the message stays after the last blocked SYN.
+/// How long the message stays after the last blocked SYN, and the pause between two log lines.
 const MESSAGE_TIME: Duration = Duration::from_secs(600);
 
-/// The last connection that the host has blocked.
+/// Any stranger can cause this advice, so it must name the price.
+const BYPASS: &str = "Or set `firewall = \"bypass\"` and restart lb, which then also serves the clients \
+                      that the firewall blocks.";
+
+/// The connections that the host has blocked.
 #[derive(Clone, Debug, Default)]
-pub struct BlockedClients(Arc<Mutex<Option<Blocked>>>);
+pub struct BlockedClients(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    last: Option<Blocked>,
+    /// The first connection since the last call of [`BlockedClients::log`].
+    new: Option<Blocked>,
+    /// The connection for the next call. By then, the proxy has accepted a SYN that was only late.
+    due: Option<Blocked>,
+    /// When each cause was last logged for a service.
+    logged: BTreeMap<(SocketAddr, bool), Instant>,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Blocked {
@@ -33,19 +50,50 @@ impl BlockedClients {
     pub(crate) fn add(&self, client: SocketAddr, listen: SocketAddr) {
         let bound = UdpSocket::bind((listen.ip(), 0));
         let error = bound.err().map(|error| error.kind());
-        *self.0.lock() = Some(Blocked {
+        let blocked = Blocked {
             time: Instant::now(),
             client,
             listen,
             lacked_address: error == Some(io::ErrorKind::AddrNotAvailable),
-        });
+        };
+        let mut state = self.0.lock();
+        state.last = Some(blocked);
+        if !state.logged.contains_key(&blocked.cause()) {
+            state.new.get_or_insert(blocked);
+        }
+    }
+
+    /// Logs a blocked connection, unless its service has had such a line recently. Must be called once a
+    /// second.
+    pub fn log(&self, nics: &Nics, detours: Option<&Detours>) {
+        let mut state = self.0.lock();
+        state.logged.retain(|_, time| time.elapsed() < MESSAGE_TIME);
+        let new = state.new.take();
+        if let Some(due) = std::mem::replace(&mut state.due, new)
+            && !state.logged.contains_key(&due.cause())
+            && let Some(Concern { what, mend, .. }) = due.describe(nics, detours)
+        {
+            state.logged.insert(due.cause(), Instant::now());
+            warn!("{what} {mend}");
+        }
     }
 
     /// Returns a message if a client was blocked recently.
     pub fn concern(&self, nics: &Nics, detours: Option<&Detours>) -> Option<Concern> {
-        let last = *self.0.lock();
+        let last = self.0.lock().last;
         let last = last.filter(|last| last.time.elapsed() < MESSAGE_TIME)?;
-        let Blocked { client, listen, .. } = last;
+        last.describe(nics, detours)
+    }
+}
+
+impl Blocked {
+    const fn cause(&self) -> (SocketAddr, bool) {
+        (self.listen, self.lacked_address)
+    }
+
+    /// Returns the cause and its fixes, or `None` if the client has been served after all.
+    fn describe(&self, nics: &Nics, detours: Option<&Detours>) -> Option<Concern> {
+        let Self { client, listen, .. } = *self;
         // The kernel program cannot tell a SYN that is blocked from one that is only late.
         let is_served = |it: &Detours| {
             it.of(client, listen)
@@ -57,15 +105,15 @@ impl BlockedClients {
         let (client, address, port) = (client.ip(), listen.ip(), listen.port());
         let (what, mend) = match nics.has_address(address) {
             // The SYN came just before its VIP, as in a takeover.
-            true if last.lacked_address => return None,
+            true if self.lacked_address => return None,
             true => (
                 format!(
                     "The host's firewall, rp_filter or a null route has blocked a connection from \
                      {client} to {listen}."
                 ),
                 format!(
-                    "If this is one of your clients, allow TCP port {port} for its address. `lb \
-                     stats` counts such packets as `firewall`."
+                    "If this is one of your clients, allow TCP port {port} for its address, and \
+                     remove DNAT rules for that port. {BYPASS}"
                 ),
             ),
             false => (
@@ -75,7 +123,7 @@ impl BlockedClients {
                 ),
                 format!(
                     "If this balancer should serve {address}, add the address or a local route, \
-                     and allow TCP port {port} in the firewall."
+                     and allow TCP port {port} in the firewall. {BYPASS}"
                 ),
             ),
         };
@@ -85,6 +133,7 @@ impl BlockedClients {
             urgency,
             what,
             mend,
+            manual: "guides/firewall.md#allow-your-clients".to_owned(),
         })
     }
 }

@@ -79,6 +79,7 @@ impl Detours {
             urgency: Urgency::Note,
             what: format!("Connections took the proxy instead of the kernel path: {reasons}."),
             mend: "They are slower, and end if the agent crashes.".to_owned(),
+            manual: "reference/proxy.md#clients-that-the-kernel-path-cannot-take".to_owned(),
         })
     }
 }

@@ -21,6 +21,7 @@ mod replica_probes;
 mod replication;
 mod reset_pass;
 mod resets;
+mod shortage;
 mod stage;
 mod stop;
 mod sweep;
@@ -49,8 +50,9 @@ use redirect::RoutedClients;
 pub use replica_probes::ReplicaProbes;
 pub use replication::{ConnectionReader, ConnectionWriter, Excluded, RejectedConnections, Reports};
 pub use resets::{FlowResets, Urgency};
+pub use shortage::Shortages;
 pub use stop::reset_abandoned;
-pub use sweep::FlowTimeouts;
+pub use sweep::{FlowTimeouts, IdlePolicy};
 pub use table::FlowMaps;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
@@ -138,7 +140,7 @@ impl FlowSweeper {
     /// # Errors
     /// The thread cannot be started.
     pub fn start(
-        table: FlowMaps,
+        (table, shortages): (FlowMaps, Shortages),
         resets: FlowResets,
         timeouts: FlowTimeouts,
         adopted: Vec<TargetId>,
@@ -147,6 +149,7 @@ impl FlowSweeper {
         let resets = Arc::new(resets);
         let sweep_worker = SweepWorker {
             table,
+            shortages,
             timeouts,
             resets: Arc::clone(&resets),
         };
@@ -207,6 +210,7 @@ impl FlowSweeper {
 
 struct SweepWorker {
     table: FlowMaps,
+    shortages: Shortages,
     timeouts: FlowTimeouts,
     resets: Arc<FlowResets>,
 }
@@ -236,7 +240,8 @@ impl SweepWorker {
             }
             if Instant::now() >= next_sweep {
                 let mut pause = SWEEP_INTERVAL;
-                match sweep::sweep(&mut self.table, &self.timeouts, &self.resets) {
+                let (table, shortages) = (&mut self.table, &mut self.shortages);
+                match sweep::sweep(table, shortages, &self.timeouts, &self.resets) {
                     Ok((sweep, expired)) => {
                         if !expired.is_empty() {
                             self.resets.reset_expired(expired);

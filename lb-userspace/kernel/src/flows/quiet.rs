@@ -196,6 +196,9 @@ impl<A: Family> Watches<A> {
             match order.permits(watch.addresses(key), silence) {
                 true if silence == Some(Silence::IN_USE) => in_use.push((*key, order)),
                 true => quiet.push((*key, order)),
+                false if silence.is_none() && order.interrupts_waiting(watch.addresses(key)) => {
+                    in_use.push((*key, order));
+                }
                 false => {}
             }
             true

@@ -12,12 +12,13 @@ use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::{Mode, TargetId};
 use lb_common::tables::timeouts::CloseKind;
 use lb_common::wire::addr::Address;
-use lb_config::{Change, OnIdle, Timeouts};
+use lb_config::{Change, OnIdle, Service, Timeouts};
 
 use super::Sweep;
 use super::cpu_meter::CpuMeter;
 use super::probes::is_confirmed;
 use super::resets::{ExpiredConnections, FlowResets};
+use super::shortage::{Shortage, Shortages};
 use super::table::{FamilyFlows, FlowMaps, Generations, SLICE};
 use crate::clock;
 use crate::tables::Family;
@@ -40,8 +41,40 @@ const FORWARDING_TIME: Duration = Duration::from_secs(2);
 pub struct FlowTimeouts {
     /// Timeouts of closed, reset and half-open connections.
     pub closed: Timeouts,
-    /// For each service, the idle timeout of open connections and the action when it expires.
-    pub idle: BTreeMap<ServiceId, (Duration, OnIdle)>,
+    /// The rules for the open connections of each service.
+    pub idle: BTreeMap<ServiceId, IdlePolicy>,
+}
+
+/// When the open connections of a service expire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IdlePolicy {
+    timeout: Duration,
+    min_timeout: Duration,
+    action: OnIdle,
+    pub(super) max_connections: Option<u32>,
+    pub(super) client_connections: Option<u32>,
+}
+
+impl IdlePolicy {
+    /// For a service that was removed before this agent started. Its drain ends the connections.
+    const REMOVED: Self = Self {
+        timeout: Change::DEADLINE_MAX,
+        min_timeout: Change::DEADLINE_MAX,
+        action: OnIdle::Reset,
+        max_connections: None,
+        client_connections: None,
+    };
+
+    /// Returns the rules of a service.
+    pub const fn of(service: &Service) -> Self {
+        Self {
+            timeout: service.idle_timeout,
+            min_timeout: service.min_idle_timeout,
+            action: service.on_idle,
+            max_connections: service.max_connections,
+            client_connections: service.source.connections,
+        }
+    }
 }
 
 impl FlowTimeouts {
@@ -51,12 +84,19 @@ impl FlowTimeouts {
         self.idle.extend(new.idle);
     }
 
+    fn policy(&self, service: ServiceId) -> &IdlePolicy {
+        self.idle.get(&service).unwrap_or(&IdlePolicy::REMOVED)
+    }
+
     /// Returns how long a connection may stay without a segment, and what happens when it expires.
-    fn timeout(&self, service: ServiceId, progress: Progress) -> (Duration, OnIdle) {
-        let idle = self.idle.get(&service).copied();
-        // If the service was removed before this agent started, its drain ends the connection.
-        let (idle, on_idle) = idle.unwrap_or((Change::DEADLINE_MAX, OnIdle::Reset));
+    fn timeout(&self, policy: &IdlePolicy, progress: Progress) -> (Duration, OnIdle) {
+        let (idle, on_idle) = (policy.timeout, policy.action);
         let closed = match CloseKind::of(progress) {
+            // The server has ended the session. It would count as open, and delay each drain, for as
+            // long as a pool keeps its socket or a client is gone.
+            None if progress.contains(Progress::SERVER_FIN) => {
+                return (policy.min_timeout.min(idle), on_idle);
+            }
             None => return (idle, on_idle),
             Some(CloseKind::Reset) if progress.contains(Progress::INEXACT_RESET) => {
                 return (self.closed.reset.min(idle), OnIdle::Reset);
@@ -76,6 +116,7 @@ impl FlowTimeouts {
 /// Connections of a target that was reset are counted, but not removed: `resets` does this.
 pub(super) fn sweep(
     table: &mut FlowMaps,
+    shortages: &mut Shortages,
     timeouts: &FlowTimeouts,
     resets: &FlowResets,
 ) -> io::Result<(Sweep, ExpiredConnections)> {
@@ -85,6 +126,7 @@ pub(super) fn sweep(
     let mut meter = CpuMeter::start();
     let (v4, expired_v4) = sweep_family(
         &mut table.v4,
+        &mut shortages.v4,
         timeouts,
         resets,
         &mut generations,
@@ -92,6 +134,7 @@ pub(super) fn sweep(
     )?;
     let (v6, expired_v6) = sweep_family(
         &mut table.v6,
+        &mut shortages.v6,
         timeouts,
         resets,
         &mut generations,
@@ -108,6 +151,8 @@ pub(super) fn sweep(
     let open_max = table.v4.capacity.max(table.v6.capacity) / 2;
     let open_percent = percent(open, open_max);
     sweep.used_percent = v4_percent.max(v6_percent).max(open_percent);
+    shortages.v4.finish_sweep(v4_percent.max(open_percent));
+    shortages.v6.finish_sweep(v6_percent.max(open_percent));
     sweep.unconfirmed_resets = resets.unconfirmed.get();
     sweep.cost = meter.finish();
     let to_reset = ExpiredConnections {
@@ -124,6 +169,7 @@ fn percent(used: u64, capacity: u64) -> u64 {
 
 fn sweep_family<A: Family>(
     flows: &mut FamilyFlows<A>,
+    shortage: &mut Shortage<A>,
     timeouts: &FlowTimeouts,
     resets: &FlowResets,
     generations: &mut Generations<'_>,
@@ -151,8 +197,19 @@ fn sweep_family<A: Family>(
                 continue;
             }
             let target = targets.get(flow.target())?;
-            let (timeout, on_idle) = if !is_expired {
-                timeouts.timeout(target.service, flow.progress())
+            let policy = timeouts.policy(target.service);
+            let is_open = !is_expired && !flow.progress().is_closed();
+            let may_shorten = is_open && policy.min_timeout < policy.timeout;
+            if may_shorten && policy.client_connections.is_some() {
+                shortage.count_client(target.service, key.source);
+            }
+            let (timeout, on_idle) = if may_shorten
+                && is_idle(flow, time_before(now, policy.min_timeout))
+                && shortage.affects((flow.target(), target), key.source, policy)?
+            {
+                (policy.min_timeout, policy.action)
+            } else if !is_expired {
+                timeouts.timeout(policy, flow.progress())
             } else if is_confirmed(flow, target) {
                 (Duration::ZERO, OnIdle::Remove)
             } else {
@@ -187,11 +244,14 @@ fn sweep_family<A: Family>(
         meter.end_slice();
     }
     drop(walk);
-    flows.used_buckets = used_buckets;
     let (forward, replies) = (
         counts.per_target(|count| count.forward),
         counts.per_target(|count| count.replies),
     );
+    for (&id, &connections) in &forward {
+        shortage.count_ports(targets.get(id)?, connections);
+    }
+    flows.used_buckets = used_buckets;
     let suspects = flows.orphan_detector.update(&forward, &replies);
     let still_to_reset = to_reset.len();
     for idle in idle.chunks(SLICE) {
@@ -405,6 +465,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_connection_that_only_the_server_has_closed_has_the_shorter_idle_timeout() {
+        let policy = IdlePolicy {
+            min_timeout: Duration::from_secs(350),
+            ..IdlePolicy::REMOVED
+        };
+        let timeout = |progress| FlowTimeouts::default().timeout(&policy, progress).0;
+        assert_eq!(timeout(Progress::SERVER_FIN), policy.min_timeout);
+        assert_eq!(timeout(Progress::CLIENT_FIN), policy.timeout);
+    }
+
+    #[test]
     fn the_timeout_depends_on_the_connection_state() {
         let timeouts = FlowTimeouts::default();
         let Timeouts {
@@ -424,21 +495,23 @@ mod tests {
             (Progress::DOUBTED, idle),
         ];
         for (progress, expected) in table {
-            let found = timeouts.timeout(ServiceId(1), progress);
+            let found = timeouts.timeout(&IdlePolicy::REMOVED, progress);
             assert_eq!(found, expected, "{progress:?}");
         }
     }
 
     #[test]
     fn each_service_has_its_own_idle_timeout_even_after_its_removal() {
-        let minute = (Duration::from_secs(60), OnIdle::Remove);
+        let minute = IdlePolicy {
+            timeout: Duration::from_secs(60),
+            ..IdlePolicy::REMOVED
+        };
         let mut timeouts = FlowTimeouts {
             idle: [(ServiceId(1), minute)].into(),
             ..FlowTimeouts::default()
         };
         timeouts.update(FlowTimeouts::default());
-        assert_eq!(timeouts.timeout(ServiceId(1), Progress(0)), minute);
-        let (default_timeout, _) = timeouts.timeout(ServiceId(2), Progress(0));
-        assert_eq!(default_timeout, Change::DEADLINE_MAX);
+        assert_eq!(*timeouts.policy(ServiceId(1)), minute);
+        assert_eq!(timeouts.policy(ServiceId(2)).timeout, Change::DEADLINE_MAX);
     }
 }

@@ -18,6 +18,7 @@ use super::pinned_maps::{adopted_names, per_agent_names};
 use super::pinned_objects::PinnedObjects;
 use super::settings::Settings;
 use super::{ConnectionTables, Families, OpenError, firewall, object};
+use crate::lease::Lease;
 use crate::tables::Family as _;
 use crate::{own_macs, sockets};
 
@@ -192,6 +193,12 @@ async fn bring_up_with_hook(
     let logged =
         object::reopen_typed_map::<Variables>(&ebpf, name)?.set(LOGGED, config.log.log_filter());
     logged.map_err(|source| OpenError::Map { name, source })?;
+    let mut lease = Lease {
+        stored: object::reopen_typed_map(&ebpf, "LEASE")?,
+        variables: object::reopen_typed_map(&ebpf, name)?,
+    };
+    let restored = lease.restore();
+    restored.map_err(|source| OpenError::Map { name, source })?;
     own_macs::store_before_attach(&mut ebpf, context.interfaces).await;
     resize.finish()?;
     let attach_firewall = || firewall::attach(&mut ebpf, context.pins);

@@ -54,7 +54,8 @@ pub enum OpenError {
     /// The kernel does not show the host's lookups of listeners.
     #[error(
         "this kernel cannot apply the host's firewall to the eBPF program, so lb does not start; \
-         set hook = \"none\" to use the proxy, which always obeys the firewall"
+         set hook = \"none\" to use the proxy, which always obeys the firewall, or set \
+         firewall = \"bypass\""
     )]
     Firewall(#[source] Option<ProgramError>),
     /// A NIC was not found.

@@ -311,6 +311,7 @@ impl Datapath {
                    keeps them."
                 .to_owned(),
             mend: "Stop lb and start it again, which ends all connections.".to_owned(),
+            manual: "guides/changes.md#changes-that-need-a-restart".to_owned(),
         })
     }
 

@@ -27,6 +27,7 @@ const ADOPTED: &[&str] = &[
     "ENDED",
     "LINES",
     "JUDGED_SYNS",
+    "LEASE",
 ];
 
 /// Like [`ADOPTED`], for maps that exist once for each address family, as `_V4` and `_V6`.

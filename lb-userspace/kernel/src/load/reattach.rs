@@ -254,6 +254,7 @@ impl Datapath {
                 urgency: Urgency::Soon,
                 what,
                 mend,
+                manual: "reference/networks.md#several-interfaces".to_owned(),
             })
         });
         concerns.collect()

@@ -6,6 +6,7 @@ use std::slice;
 
 use aya::EbpfLoader;
 use aya::util::KernelVersion;
+use lb_common::policy::connect::ResetScope;
 use lb_common::tables::event::Urgency;
 use lb_common::tables::features::FeatureSet;
 use lb_common::tables::layout::bytes_of;
@@ -28,6 +29,7 @@ pub(super) struct Settings {
     pub(super) connections_max: u32,
     has_total_limit: u8,
     host_network_only: u8,
+    reset_scope: [u8; 8],
     has_sources: u32,
     reports_ordinary_events: u8,
     has_peer: u8,
@@ -55,6 +57,9 @@ impl Settings {
             connections_max: config.limits.open_connections(),
             has_total_limit: config.limits.max_connections.is_some().into(),
             host_network_only: cgroup.is_some_and(|cgroup| cgroup.host_network_only).into(),
+            reset_scope: cgroup
+                .map_or(ResetScope::ALL, |cgroup| cgroup.reset_scope)
+                .to_bytes(),
             has_sources: may_have_sources(pins)?.into(),
             reports_ordinary_events: events::is_subscribed(Urgency::Ordinary).into(),
             has_peer: config.peers.is_some().into(),
@@ -86,7 +91,7 @@ impl Settings {
     }
 
     /// Returns the name and the value of each variable.
-    fn variables(&self) -> [(&'static str, &[u8]); 15] {
+    fn variables(&self) -> [(&'static str, &[u8]); 16] {
         [
             ("LOADED_FEATURES", bytes_of(&self.features)),
             ("ADMITS", slice::from_ref(&self.admits)),
@@ -100,6 +105,7 @@ impl Settings {
                 "HOST_NETWORK_ONLY",
                 slice::from_ref(&self.host_network_only),
             ),
+            ("RESET_SCOPE", &self.reset_scope),
             ("HAS_SOURCES", bytes_of(&self.has_sources)),
             (
                 "REPORT_ORDINARY_EVENTS",
@@ -164,6 +170,7 @@ mod endurance {
             connections_max: 1000,
             has_total_limit: flag(9),
             host_network_only: flag(10),
+            reset_scope: ResetScope::only(flag(20).into()).to_bytes(),
             has_sources: flag(11).into(),
             reports_ordinary_events: flag(12),
             has_peer: flag(13),

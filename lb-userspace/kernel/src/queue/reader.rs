@@ -71,11 +71,13 @@ impl QueueReader {
                 what: format!("The queue does not work: {error}."),
                 mend: "Connections that would wait are rejected. lb tries again every second."
                     .to_owned(),
+                manual: "guides/failover.md#queue".to_owned(),
             },
             false => Concern {
                 urgency: Urgency::Soon,
                 what: format!("Retries on another server take a second: {error}."),
                 mend: "lb tries to load their program again every second.".to_owned(),
+                manual: "guides/balancing.md#retry-on-another-server".to_owned(),
             },
         })
     }

@@ -78,6 +78,12 @@ impl QuietOrder {
         })
     }
 
+    /// See [`CloseRule::interrupts_waiting`].
+    pub(crate) fn interrupts_waiting(&self, addresses: [SocketAddr; 2]) -> bool {
+        let knowledge = self.knowledge.lock();
+        (self.rule).interrupts_waiting(Instant::now(), knowledge.answer.as_ref(), addresses)
+    }
+
     /// Counts a connection of another balancer, so that a pause knows what it waits for. This causes few
     /// questions, because MariaDB would give that balancer stale answers.
     pub(crate) fn count_replica(&self, addresses: [SocketAddr; 2]) {

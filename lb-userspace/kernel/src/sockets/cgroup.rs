@@ -6,9 +6,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use lb_api::{Concern, Urgency};
+use lb_common::policy::connect::ResetScope;
 use lb_config::LocalClients;
 use tracing::info;
 
+use super::containers;
 use super::diag::SockDiag;
 use crate::load::OpenError;
 
@@ -24,6 +26,8 @@ pub struct Cgroup {
     /// If true, only processes in the host's own network namespace are steered, and lb also starts
     /// if steering is not possible.
     pub host_network_only: bool,
+    /// The network namespaces whose processes may connect directly to a server.
+    pub reset_scope: ResetScope,
     /// True if the path `/` only leads to the cgroup of the agent's own container.
     is_own_container: bool,
 }
@@ -62,6 +66,7 @@ impl Cgroup {
         let root = Self::check_support().inspect_err(|reason| log_host_not_steered(reason));
         root.ok().map(|root| Self {
             host_network_only: true,
+            reset_scope: ResetScope::ALL,
             ..root
         })
     }
@@ -94,6 +99,7 @@ impl Cgroup {
                 is_own_container: path == "/" && is_own_container(&found, &mounts),
                 directory,
                 host_network_only: false,
+                reset_scope: containers::reset_scope(),
             }),
             _ => Err(OpenError::UnknownCgroup {
                 path: path.to_owned(),
@@ -111,6 +117,7 @@ impl Cgroup {
                 .to_owned(),
             mend: "Mount the host's /sys/fs/cgroup in the container, for example at /host/cgroup."
                 .to_owned(),
+            manual: "reference/local-clients.md#which-programs-can-connect".to_owned(),
         })
     }
 

@@ -31,8 +31,8 @@ pub(super) struct KnownSockets(BTreeMap<SocketCookie, (SocketConnection, Option<
 
 impl KnownSockets {
     /// Removes sockets that are no longer in `connections`, and looks up new ones that are old
-    /// enough.
-    pub(super) fn update(&mut self, connections: &[SocketConnection]) {
+    /// enough. Returns true if a connection is still open whose socket an earlier call has not found.
+    pub(super) fn update(&mut self, connections: &[SocketConnection]) -> bool {
         if self.count_netlink_sockets() > MAX_NETLINK_SOCKETS {
             // Start over: a single search for all sockets needs only one netlink socket for each
             // network namespace.
@@ -56,9 +56,11 @@ impl KnownSockets {
                 new_connections.push(connection);
             }
         }
+        let has_hidden = self.0.values().any(|(_, handle)| handle.is_none());
         // Ignore errors: if the socket has to be closed, it is searched again, and errors are
         // logged then.
         let _ = self.look_up(&new_connections);
+        has_hidden
     }
 
     fn count_netlink_sockets(&self) -> usize {

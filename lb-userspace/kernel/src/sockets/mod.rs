@@ -3,12 +3,13 @@
 //!
 //! `table` and `cells` read the steered sockets. `resets` closes their connections, in any network
 //! namespace of the host, with the help of `known_sockets`, `diag` and `multipath`. `proxy_hook` is for
-//! the clients that wait in the proxy.
+//! the clients of the proxy, and `blocked` finds those that do not arrive.
 //!
 //! The programs use the tables of the data path, and their links are pinned next to its other
 //! links, so new connections are steered while no agent runs. `detach` resets the open connections
 //! when the programs are removed.
 
+mod blocked;
 mod cells;
 mod cgroup;
 pub mod containers;
@@ -29,6 +30,7 @@ use aya::maps::{HashMap, Map};
 use aya::programs::links::FdLink;
 use aya::programs::{CgroupAttachMode, Program, ProgramError};
 use aya::{Ebpf, EbpfError};
+pub use blocked::BlockedContainers;
 pub use cgroup::Cgroup;
 pub(crate) use cgroup::log_host_not_steered;
 pub(crate) use detach::reset_steered;

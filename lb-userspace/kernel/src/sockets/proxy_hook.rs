@@ -179,7 +179,7 @@ impl ProxyHook {
 }
 
 /// Returns the kernel's ID of this network namespace.
-fn namespace_cookie() -> Option<u64> {
+pub(super) fn namespace_cookie() -> Option<u64> {
     let socket = UnixDatagram::unbound().ok()?;
     let (mut cookie, mut length) = (0_u64, size_of::<u64>() as libc::socklen_t);
     // SAFETY: the kernel writes at most `length` bytes to `cookie`, and both outlive the call.

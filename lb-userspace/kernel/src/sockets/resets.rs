@@ -73,6 +73,7 @@ struct Shared {
     /// The targets whose servers are DOWN.
     down: BTreeSet<TargetId>,
     has_sockets: bool,
+    has_hidden_sockets: bool,
 }
 
 /// The attempts to close a stale connection.
@@ -134,6 +135,12 @@ impl SocketResets {
         self.shared.lock().has_sockets
     }
 
+    /// Returns true if there are steered sockets that the thread cannot find.
+    #[must_use]
+    pub fn has_hidden_sockets(&self) -> bool {
+        self.shared.lock().has_hidden_sockets
+    }
+
     /// Replaces the targets whose servers are DOWN.
     pub fn set_down(&self, targets: BTreeSet<TargetId>) {
         let mut shared = self.shared.lock();
@@ -164,8 +171,7 @@ impl ResetWorker {
         if steers && !SockDiag::open().is_ok_and(|diag| diag.can_destroy()) {
             warn!(
                 "this kernel cannot reset connections of other processes (it needs \
-                 CONFIG_INET_DIAG_DESTROY): after a failover, clients on this host stay connected \
-                 to the old leader until one side closes"
+                 CONFIG_INET_DIAG_DESTROY), so all clients on this host use the proxy"
             );
         }
         let mut pause = PAUSE_MIN;
@@ -207,7 +213,8 @@ impl ResetWorker {
         self.publish_progress();
         if due.is_empty() {
             self.deposed.clear();
-            self.known_sockets.update(&connections);
+            let has_hidden_sockets = self.known_sockets.update(&connections);
+            self.shared.lock().has_hidden_sockets = has_hidden_sockets;
             self.abort_handshakes(&connections);
             self.release_missing(&connections)?;
             return Ok(Some(false));

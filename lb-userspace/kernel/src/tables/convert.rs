@@ -30,6 +30,7 @@ pub fn kernel_service(entry: &ServiceEntry) -> Service {
         rules,
         is_proxied: _,
         proxies_local_clients,
+        needs_agent: _,
     } = entry.settings;
     let options = Options::default()
         .with(Options::DROP_NO_TARGET, on_no_target == RejectAction::Drop)
@@ -108,6 +109,8 @@ pub(super) fn service_settings(service: &Service) -> Settings {
         }),
         is_proxied: false,
         proxies_local_clients: service.options.contains(Options::PROXY_LOCAL_CLIENTS),
+        // This is in LEASE.
+        needs_agent: false,
     }
 }
 
@@ -244,6 +247,7 @@ mod tests {
             rules: Some(Access::Deny),
             is_proxied: false,
             proxies_local_clients: true,
+            needs_agent: false,
         };
         assert_eq!(round_trip(settings), settings);
         assert_eq!(round_trip(Settings::default()), Settings::default());

@@ -6,6 +6,7 @@ mod family;
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use aya::maps::{Array, MapData, MapError, PerCpuArray, PerCpuValues};
 pub use convert::{kernel_service, kernel_target, kernel_timeouts, rule_prefix};
@@ -24,6 +25,7 @@ use lb_config::Mode;
 use lb_engine::{KernelTables, Op, TargetEntry};
 use thiserror::Error;
 
+use crate::lease::Lease;
 use crate::load::{Datapath, OpenError};
 use crate::slots::Slots;
 
@@ -71,6 +73,7 @@ pub struct Tables {
     variables: Variables,
     load: Array<MapData, Load>,
     siblings: Array<MapData, u32>,
+    lease: Lease,
 }
 
 /// The maps that grow with the configuration.
@@ -130,6 +133,10 @@ impl Tables {
             variables: datapath.reopen_typed_map("VARIABLES")?,
             siblings: datapath.reopen_typed_map("SELECTION")?,
             load: datapath.reopen_typed_map("LOAD")?,
+            lease: Lease {
+                stored: datapath.reopen_typed_map("LEASE")?,
+                variables: datapath.reopen_typed_map("VARIABLES")?,
+            },
         })
     }
 
@@ -162,7 +169,9 @@ impl Tables {
             .map_err(map_error("read ADDRESSES"))?;
         self.v4.read_back(&mut installed)?;
         self.v6.read_back(&mut installed)?;
-        for service in installed.services.values() {
+        for service in installed.services.values_mut() {
+            let needs_agent = self.lease.is_needed_by(service.id);
+            service.settings.needs_agent = needs_agent.map_err(map_error("read the lease"))?;
             let length = service.range_length() as usize;
             let range = self.sized.slots.load(service.first_slot, length);
             installed.slots.insert(service.first_slot, range.into());
@@ -211,6 +220,22 @@ impl Tables {
         result.map_err(map_error("set the timeouts"))
     }
 
+    /// Renews the [lease](lb_common::tables::lease). If it had ended, returns how long ago.
+    ///
+    /// # Errors
+    /// A map cannot be accessed.
+    pub fn renew_lease(&mut self) -> Result<Option<Duration>, TableError> {
+        self.lease.renew().map_err(map_error("renew the lease"))
+    }
+
+    /// Removes the lease, if no service needs it.
+    ///
+    /// # Errors
+    /// A map cannot be written.
+    pub fn remove_lease(&mut self) -> Result<(), TableError> {
+        self.lease.remove().map_err(map_error("remove the lease"))
+    }
+
     /// Writes an element of SIBLINGS.
     ///
     /// # Errors
@@ -238,15 +263,20 @@ impl Tables {
             // The counters of both data paths are added up, and the ID may have been in use here.
             Op::SetTarget { id, target } if target.mode == Mode::Proxy => self.reset_counters(*id),
             Op::SetService { listen, service } if service.settings.is_proxied => {
+                // The kernel path may still carry its open and replicated connections.
+                if service.settings.needs_agent {
+                    let marked = self.lease.set_needed(service.id, true);
+                    marked.map_err(map_error("mark a service in the lease"))?;
+                }
                 self.write(&Op::RemoveService { listen: *listen })
             }
             Op::SetTarget { id, target } => self.set_target(*id, target),
             Op::SetSlots { first, targets } => self.set_slots(*first, targets),
             Op::SetService { listen, service } => {
-                by_family!(self, listen.ip(), |_tables, address| {
-                    let listener = Listener::new(address, Port::new(listen.port()));
-                    self.add_to_filter(|filter| filter.add_listener(&listener))
-                })?;
+                self.lease
+                    .set_needed(service.id, service.settings.needs_agent)
+                    .map_err(map_error("mark a service in the lease"))?;
+                self.add_listener(*listen)?;
                 by_family!(self, listen.ip(), |tables, address| {
                     tables.set_service(*listen, address, service)
                 })
@@ -304,6 +334,8 @@ impl Tables {
         if !self.v4.is_installed(id)? && !self.v6.is_installed(id)? {
             self.reset_counters(id)?;
         }
+        // A target can get replicated connections although the proxy has served its service so far.
+        self.add_listener(entry.listen)?;
         by_family!(self, entry.server.ip(), |tables, address| {
             if let Some(snat) = tables.reply_address(address, entry)? {
                 self.add_to_filter(|filter| filter.add_snat(&snat))?;
@@ -311,6 +343,13 @@ impl Tables {
         });
         by_family!(self, entry.server.ip(), |tables, address| {
             tables.set_target(id, address, entry)
+        })
+    }
+
+    fn add_listener(&mut self, listen: SocketAddr) -> Result<(), TableError> {
+        by_family!(self, listen.ip(), |_tables, address| {
+            let listener = Listener::new(address, Port::new(listen.port()));
+            self.add_to_filter(|filter| filter.add_listener(&listener))
         })
     }
 

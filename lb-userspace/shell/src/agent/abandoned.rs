@@ -106,5 +106,6 @@ fn describe(leftover: &Leftover) -> Concern {
             "The data path in {pins} has no agent, so its clients can write to a former leader."
         ),
         mend: "Start its agent, or remove it with `lb detach`.".to_owned(),
+        manual: "reference/cli.md#lb-detach".to_owned(),
     }
 }

@@ -5,13 +5,12 @@
 //! read, because the configuration file may have changed after the current read started.
 
 use lb_api::ReloadResponse;
-use lb_checks::credentials;
 use lb_config::{LoadError, ResolvedHosts};
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 
+use crate::agent::named_files;
 use crate::agent::options::{RunOptions, ValidFile};
 use crate::operator::admin::Reply;
-use crate::peers::ChannelKeys;
 
 /// Sender for the result of a reload. It is `None` if the reload was caused by SIGHUP or by a
 /// change of the file.
@@ -40,7 +39,7 @@ impl ConfigReader {
             self.waiters = std::mem::take(&mut self.next_waiters);
             let options = options.clone();
             let resolver = options.resolver.clone();
-            let read = spawn_blocking(move || options.load(check_files));
+            let read = spawn_blocking(move || options.load(named_files::check));
             self.running = Some(tokio::spawn(async move {
                 let mut file = read.await;
                 if let Ok(Ok(file)) = &mut file {
@@ -67,15 +66,6 @@ impl ConfigReader {
             Err(_) => std::future::pending().await,
         }
     }
-}
-
-/// Returns the problems of the files that `config` refers to, each with its position.
-fn check_files(config: &lb_config::Config) -> Vec<(usize, String)> {
-    let mut problems = credentials::check_files(config);
-    let key = config.peers.iter().map(|peers| &peers.key_file);
-    problems
-        .extend(key.filter_map(|file| Some((file.offset, ChannelKeys::read(&file.path).err()?))));
-    problems
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::future::pending;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use lb_api::{Concern, DrainingTarget, PeerStatus};
 use lb_common::tables::service::ServiceId;
@@ -169,6 +170,11 @@ impl DataPaths {
         if let Some(kernel) = &mut self.kernel {
             kernel.check_host(config, self.nics.clone(), self.missed_clients.clone());
         }
+        // Only a message depends on this file.
+        let _ = self.files.save(
+            StateFile::ProxyOnly,
+            self.kernel.is_none().then(String::new),
+        );
         let names = self.kernel.as_ref().map(|kernel| kernel.datapath.names());
         let names = names.as_ref().unwrap_or(&config.interfaces);
         if self.vips.is_some() {
@@ -361,11 +367,14 @@ impl DataPaths {
     }
 
     /// Must be called on each tick of the engine.
-    pub(super) async fn tick(&mut self) -> Result<(), RunError> {
-        match &mut self.kernel {
-            Some(kernel) => kernel.reattach(&self.nics, &self.host_events).await,
-            None => Ok(()),
+    pub(super) async fn tick(&mut self, agent: &Agent) -> Result<(), RunError> {
+        let Some(kernel) = &mut self.kernel else {
+            return Ok(());
+        };
+        if agent.may_renew_lease(Instant::now()) {
+            kernel.renew_lease(agent, &self.host_events)?;
         }
+        kernel.reattach(&self.nics, &self.host_events).await
     }
 
     /// Must be called once a second. Returns the connection counts for the engine, unless the sweeps
@@ -379,6 +388,8 @@ impl DataPaths {
             // A server that was already unused becomes DOWN without a plan.
             kernel.abort_handshakes(agent);
             kernel.avoid_host_ports(agent, &self.nics.borrow());
+            let detours = self.reader.proxy.detours();
+            kernel.blocked_clients.log(&self.nics.borrow(), detours);
         }
         self.proxy.refresh(config);
         if self.peers().is_some_and(PeerLink::has_failed) {

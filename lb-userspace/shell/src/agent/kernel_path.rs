@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use lb_api::Concern;
+use lb_common::tables::lease;
 use lb_common::tables::target::TargetId;
-use lb_config::{Config, Hook};
+use lb_config::{Config, Hook, Route};
 use lb_engine::{Agent, KernelTables, Op, PathProbe};
 use lb_host::network::frame_socket::FrameSocket;
 use lb_host::network::host_checks::{HostChecks, MissedClients, watch_rules};
@@ -20,19 +21,19 @@ use lb_host::process::host_events::HostEvents;
 use lb_kernel::events;
 use lb_kernel::firewall::{BlockedClients, ConntrackCleaner, Detours, Gate};
 use lb_kernel::flows::{
-    ClosedFlows, FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, KnownPeers, PathProber,
-    QuietFlows, Sweep, Urgency,
+    ClosedFlows, FlowMaps, FlowResets, FlowSweeper, FlowTimeouts, IdlePolicy, KnownPeers,
+    PathProber, QuietFlows, Shortages, Sweep, Urgency,
 };
 use lb_kernel::link_mtus::LinkMtus;
 use lb_kernel::load::{Datapath, Extension, Needs};
 use lb_kernel::own_macs::OwnMacs;
 use lb_kernel::queue::QueueMaps;
 use lb_kernel::quiet::QuietCloser;
-use lb_kernel::sockets::{QuietSockets, SocketResets, SocketTable, containers};
+use lb_kernel::sockets::{BlockedContainers, QuietSockets, SocketResets, SocketTable, containers};
 use lb_kernel::tables::{SnatConfig, Tables};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tracing::{debug, error, warn};
+use tracing::{debug, error, info, warn};
 
 use crate::agent::data_paths::Surroundings;
 use crate::agent::gateways::follow_gateways;
@@ -55,9 +56,10 @@ pub(super) struct KernelPath {
     pub(super) socket_resets: SocketResets,
     /// True if the cgroup may have containers, whose connections the agent cannot reset.
     lacks_container_access: bool,
+    blocked_containers: Option<BlockedContainers>,
     pub(super) quiet_closer: Arc<QuietCloser>,
     watched_addresses: watch::Sender<WatchedAddresses>,
-    blocked_clients: BlockedClients,
+    pub(super) blocked_clients: BlockedClients,
     shared_source: SharedSource,
     pub(super) proxy_takeover: ProxyTakeover,
     path_check: PathCheck,
@@ -163,6 +165,7 @@ impl KernelPath {
             let resets = resets.map_err(io_error("start the thread that resets connections"))?;
             let (table, timeouts) = (FlowMaps::open(&datapath)?, flow_timeouts(config, installed));
             let adopted = installed.targets.keys().copied().collect();
+            let table = (table, Shortages::open(&datapath)?);
             FlowSweeper::start(table, resets, timeouts, adopted, on_sweep)
                 .map_err(io_error("start the thread for the connection tables"))?
         };
@@ -219,11 +222,12 @@ impl KernelPath {
         let prober = prober.map_err(io_error("open the sockets of the path check"))?;
         let lacks_container_access = config.cgroup.cgroup().is_some() && !containers::can_reset();
         if lacks_container_access && config.steers_containers() {
-            let Concern { what, mend, .. } = containers::concern();
-            warn!("{what} {mend}");
+            let Concern { what, mend, .. } = containers::proxy_note();
+            info!("{what} {mend}");
         }
         let path = Self {
             lacks_container_access,
+            blocked_containers: BlockedContainers::watch(&datapath)?,
             blocked_clients,
             shared_source,
             proxy_takeover,
@@ -289,6 +293,32 @@ impl KernelPath {
         self.flow_sweeper
             .set_timeouts(flow_timeouts(agent.config(), agent.installed()));
         Ok(self.tables.set_timeouts(&agent.config().timeouts)?)
+    }
+
+    /// Renews the lease, and reports if it had ended.
+    pub(super) fn renew_lease(
+        &mut self,
+        agent: &Agent,
+        events: &HostEvents,
+    ) -> Result<(), RunError> {
+        let mut configured = agent.config().services.values();
+        if !configured.any(|service| service.route == Route::Leader) {
+            return Ok(self.tables.remove_lease()?);
+        }
+        let mut services = agent.installed().services.values();
+        if let Some(ended) = self.tables.renew_lease()?
+            && services.any(|service| service.settings.needs_agent)
+        {
+            let text = format!(
+                "the route `leader` forwards again: it had stopped for {} s, after {} s without an \
+                 agent",
+                ended.as_secs(),
+                lease::DURATION.as_secs()
+            );
+            warn!("{text}");
+            events.report_problem(text);
+        }
+        Ok(())
     }
 
     /// Attaches the programs again if they were removed, or if the NICs have changed.
@@ -384,12 +414,19 @@ impl KernelPath {
         Ok(())
     }
 
-    /// Returns a warning if containers may have connections that cannot be reset. Clients of the proxy
-    /// also connect directly while no agent runs.
-    pub(super) fn container_concern(&self, config: &Config) -> Option<Concern> {
-        let is_at_risk = self.lacks_container_access
-            && (config.steers_containers() || self.socket_resets.has_sockets());
-        is_at_risk.then(containers::concern)
+    /// Returns the messages about the containers in the cgroup.
+    pub(super) fn container_concerns(&self, config: &Config) -> Vec<Concern> {
+        let mut concerns = Vec::from_iter(
+            self.blocked_containers
+                .iter()
+                .flat_map(BlockedContainers::concern),
+        );
+        if self.lacks_container_access {
+            concerns.extend(config.steers_containers().then(containers::proxy_note));
+            let has_direct = self.socket_resets.has_hidden_sockets();
+            concerns.extend(has_direct.then(containers::direct_concern));
+        }
+        concerns
     }
 
     async fn attach_egress(&mut self) {
@@ -402,6 +439,7 @@ impl KernelPath {
             urgency: lb_api::Urgency::Now,
             what: format!("Servers on this host cannot reply to clients: {error}."),
             mend: "Remove the cause, and restart lb.".to_owned(),
+            manual: "reference/networks.md#servers-on-the-balancers-own-host".to_owned(),
         });
     }
 
@@ -441,7 +479,7 @@ impl KernelPath {
 fn flow_timeouts(config: &Config, installed: &KernelTables) -> FlowTimeouts {
     let idle_timeouts = config.services.values().filter_map(|service| {
         let entry = installed.services.get(&service.listen)?;
-        Some((entry.id, (service.idle_timeout, service.on_idle)))
+        Some((entry.id, IdlePolicy::of(service)))
     });
     FlowTimeouts {
         closed: config.timeouts,

@@ -111,7 +111,7 @@ fn accept_targets(
                 target,
                 generation: generation(paths, target)?,
             },
-            needs_leader: engine.agent().needs_leader(target),
+            lost_lead_at: engine.agent().lost_lead_at(target),
         })),
         Err(refusal) => Ok(Err(refusal)),
     });

@@ -165,7 +165,7 @@ impl MainLoop {
     pub(super) fn host_concerns(&self) -> Vec<Concern> {
         let mut concerns = self.paths.concerns();
         if let Some(kernel) = &self.paths.kernel {
-            concerns.extend(kernel.container_concern(self.engine.config()));
+            concerns.extend(kernel.container_concerns(self.engine.config()));
         }
         concerns.extend(self.web_server.concern());
         concerns.extend(self.haproxy_socket.concern());
@@ -178,6 +178,10 @@ impl MainLoop {
             let fix = "After a reboot, lb would lack its newest terms, members and overrides. Free space there, or set a writable --state-dir.";
             (format!("The state cannot be saved in {problem}."), fix)
         });
+        let unwritten = self.files.run_dir_problem().map(|problem| {
+            let fix = "Free space there; lb repeats the write every second. Meanwhile, commands that add an override or a pause fail.";
+            (format!("The state cannot be saved in {problem}."), fix)
+        });
         let damaged = self.files.damaged().into_iter().map(|path| {
             let fix = "Check `lb state` and the overrides, then delete this file.";
             (
@@ -187,11 +191,13 @@ impl MainLoop {
         });
         unsaved
             .into_iter()
+            .chain(unwritten)
             .chain(damaged)
             .map(|(what, fix)| Concern {
                 urgency: Urgency::Soon,
                 what,
                 mend: fix.to_owned(),
+                manual: "guides/clusters.md#stored-state".to_owned(),
             })
     }
 
@@ -206,6 +212,7 @@ impl MainLoop {
                 urgency: Urgency::Soon,
                 what: "A port seems to be wrong:".to_owned(),
                 mend: format!("{problem}."),
+                manual: "reference/configuration.md#server-of-a-pool".to_owned(),
             });
         AgentView {
             agent: self.engine.agent().clone(),
@@ -254,6 +261,7 @@ impl MainLoop {
                 "This host has {present}, but not {missing}. Connections to the servers use both, so some can fail."
             ),
             mend: "Let keepalived move both in one vrrp_instance.".to_owned(),
+            manual: "reference/peers.md#source-address".to_owned(),
         })
     }
 }

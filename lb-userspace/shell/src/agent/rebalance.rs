@@ -69,15 +69,13 @@ impl MainLoop {
         let open = (self.paths.reader).open_connections(last.copied().unwrap_or(TargetId::NONE));
         let open =
             open.map_err(|error| QueryError::Failed(format!("cannot read the counters: {error}")))?;
-        let steps = agent.plan_rebalance(&request.service, &open);
+        let steps = agent.plan_rebalance(std::time::Instant::now(), &request.service, &open);
         let steps = steps.map_err(|why| QueryError::Invalid(format!("lb: {why}")))?;
         let closing = steps
             .iter()
             .filter(|step| !request.dry_run && step.counts.to_close > 0);
-        let rules = closing.filter_map(|step| {
-            let rule = step.rule.clone()?.for_rebalance(std::time::Instant::now());
-            Some((step.target, rule, step.counts.to_close))
-        });
+        let rules = closing
+            .filter_map(|step| Some((step.target, step.rule.clone()?, step.counts.to_close)));
         let Some(orders) = self.start_rebalance_orders(rules.collect()) else {
             let service = &request.service;
             let why = format!(

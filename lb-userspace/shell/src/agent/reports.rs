@@ -42,16 +42,16 @@ pub(super) fn log(report: Report, history: &History, files: &StateFiles) {
         }
         Report::Unusable(text) => error!("{text}"),
         Report::OmittedAddresses => warn!(
-            "the kernel's tables have no room for all addresses of this host; the proxy serves the others \
-             with firewall = \"obey\"; add those that need the kernel path to `listen`"
+            "the kernel's tables have no room for all addresses of this host; the proxy serves the others, \
+             unless the firewall is bypassed; add those that need the kernel path to `listen`"
         ),
         Report::Unsaved(file, error) => {
             warn!(path = %files.path(file).display(), %error, "cannot save a state file");
         }
         Report::UnsavedUndo(file, error) => {
             let text = format!(
-                "cannot save {}: {error}; the change is active, but a restart would undo it: repeat \
-                 the command when the file can be written",
+                "cannot save {}: {error}; the change is active, but a restart may undo it until \
+                 the file can be written",
                 files.path(file).display()
             );
             history.record(AgentEvent {

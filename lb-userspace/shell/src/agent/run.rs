@@ -238,12 +238,13 @@ impl MainLoop {
                     self.measure_load();
                     self.release_memory_if_due();
                     self.sessions.expire();
+                    self.end_rebalances();
                     self.received.extend(self.paths.read_established(self.engine.agent()));
                     self.paths.refresh(self.engine.agent())
                 }
                 due = tick.tick() => {
                     self.loop_delay = due.elapsed();
-                    self.paths.tick().await?;
+                    self.paths.tick(self.engine.agent()).await?;
                     self.coordinate().await?;
                     Some(Event::Tick)
                 }

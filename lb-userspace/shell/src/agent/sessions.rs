@@ -24,7 +24,7 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Sessions {
     drains: QuietOrders,
-    /// The orders of `lb rebalance`.
+    /// The orders of `lb rebalance`. Each replaces the order of a drain that is older.
     rebalances: QuietOrders,
     /// The targets that a pause is about to drain, with the time of its last request.
     watches: BTreeMap<TargetId, (Arc<QuietOrder>, Instant)>,
@@ -66,7 +66,10 @@ impl MainLoop {
         for (id, rule) in rules {
             let order = match old.get(&id).is_some_and(|order| order.rule == rule) {
                 true => old.remove(&id),
-                false => Some(self.start_order(rule, u64::MAX)),
+                false => {
+                    self.sessions.rebalances.remove(&id);
+                    Some(self.start_order(rule, u64::MAX))
+                }
             };
             self.sessions.drains.extend(order.map(|order| (id, order)));
         }
@@ -94,8 +97,8 @@ impl MainLoop {
         &mut self,
         rules: Vec<(TargetId, CloseRule, u64)>,
     ) -> Option<QuietOrders> {
-        let running = &mut self.sessions.rebalances;
-        running.retain(|_, order| order.remaining() > 0);
+        self.end_rebalances();
+        let running = &self.sessions.rebalances;
         if rules.iter().any(|(id, ..)| running.contains_key(id)) {
             return None;
         }
@@ -104,6 +107,14 @@ impl MainLoop {
         self.sessions.rebalances.extend(orders.clone());
         self.send_orders();
         Some(orders)
+    }
+
+    /// Must be called once a second. Lets the drains go on that an ended `lb rebalance` has replaced.
+    pub(super) fn end_rebalances(&mut self) {
+        let running = &mut self.sessions.rebalances;
+        if running.extract_if(.., |_, it| it.remaining() == 0).count() > 0 {
+            self.send_orders();
+        }
     }
 
     /// Lets the data paths follow the connections of these targets for some seconds. The kernel path
@@ -125,9 +136,9 @@ impl MainLoop {
         let mut orders: QuietOrders = watches
             .map(|(&id, (order, _))| (id, Arc::clone(order)))
             .collect();
+        orders.extend(self.sessions.drains.clone());
         let rebalances = self.sessions.rebalances.clone().into_iter();
         orders.extend(rebalances.filter(|(_, order)| order.remaining() > 0));
-        orders.extend(self.sessions.drains.clone());
         self.paths.set_quiet_orders(orders);
     }
 

@@ -86,6 +86,7 @@ impl SharedSource {
             mend: "To change that, set `snat.ports` on all balancers to a range outside of \
                    `net.ipv4.ip_local_port_range`, and restart lb."
                 .to_owned(),
+            manual: "reference/peers.md#source-address".to_owned(),
         })
     }
 }

@@ -15,6 +15,7 @@ use lb_host::process::clock::current_time;
 use lb_host::process::log::with_causes;
 use lb_host::process::state_files::StateFiles;
 use lb_kernel::load::Datapath;
+use lb_kernel::load::leftovers::Leftover;
 use tokio::sync::mpsc;
 use tracing::error;
 
@@ -25,7 +26,7 @@ use crate::agent::options::{RunOptions, ValidFile};
 use crate::agent::replies::Waiters;
 use crate::agent::run::{MainLoop, RunError, SETTLING_TIME, io_error};
 use crate::agent::supervisor::Supervisor;
-use crate::agent::{attach, host_network, last_valid, reports};
+use crate::agent::{attach, host_network, last_valid, ports, reports};
 use crate::kubernetes::PodWatches;
 use crate::operator::admin::{self, Query, Socket};
 use crate::operator::agent_view::AgentResources;
@@ -41,6 +42,29 @@ const EVENTS_MAX: usize = 1024;
 /// # Errors
 /// Why the agent cannot start with its configuration file.
 pub(super) async fn start(
+    options: &RunOptions,
+) -> Result<(MainLoop, mpsc::Receiver<Query>), RunError> {
+    let started = start_with_any_file(options).await;
+    if started.is_err() && has_abandoned_path(options).await {
+        error!(
+            "the start has failed; the data path of the previous agent goes on without failover, \
+             and its writes stop after 60 s, unless it is from lb 0.7.0 or earlier"
+        );
+    }
+    started
+}
+
+/// Returns true if a previous agent has left a data path in this network namespace.
+async fn has_abandoned_path(options: &RunOptions) -> bool {
+    for leftover in Leftover::find_all(&options.bpffs).unwrap_or_default() {
+        if !leftover.is_in_other_namespace().await && leftover.is_abandoned() {
+            return true;
+        }
+    }
+    false
+}
+
+async fn start_with_any_file(
     options: &RunOptions,
 ) -> Result<(MainLoop, mpsc::Receiver<Query>), RunError> {
     let fallback = last_valid::find(options).await;
@@ -132,6 +156,13 @@ async fn attach(file: Config, options: &RunOptions) -> Result<Attached, RunError
     let config = startup
         .set_network(network, current_time())
         .map_err(RunError::Loop)?;
+    // The listeners are opened after the programs have been replaced. The new programs would then pass
+    // the clients to the other program on the port.
+    if has_abandoned_path(options).await
+        && let Some(why) = ports::find_conflict(&config)
+    {
+        return Err(RunError::Listen(why));
+    }
     let datapath = attach::attach(&config, options, &files).await?;
     Ok(Attached {
         startup,

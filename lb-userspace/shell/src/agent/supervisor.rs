@@ -166,6 +166,7 @@ mod tests {
                 began: now,
                 took: Duration::ZERO,
                 service: None,
+                only_service_port_fails: false,
             },
         }
     }

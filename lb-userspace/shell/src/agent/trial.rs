@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
-use lb_config::{Config, Hook, LocalClients, Mode, OnStop, ServiceName};
+use lb_config::{Config, Firewall, Hook, LocalClients, Mode, OnStop, ServiceName};
 use parking_lot::Mutex;
 
 /// The ports of a trial. They stay the same if the configuration is read again.
@@ -53,13 +53,13 @@ impl Trial {
                 .actual;
             (service.mode, service.is_wildcard) = (Mode::Proxy, false);
             // These name the real clients.
-            service.rules.clear();
+            service.rules = lb_config::AccessRules::default();
             service.accept_proxy.clear();
         }
         config.interfaces.clear();
         (config.hook, config.cgroup, config.on_stop) =
             (Hook::None, LocalClients::None, OnStop::Detach);
-        (config.firewall, config.peers, config.web.listen) = (None, None, None);
+        (config.firewall, config.peers, config.web.listen) = (Firewall::Bypass, None, None);
         (config.snat, config.log, config.haproxy_socket) = Default::default();
     }
 }

@@ -160,7 +160,7 @@ impl AgentView {
         }
         let (imbalances, now) = (self.resources.imbalances.lock().clone(), Instant::now());
         for service in &mut status.services {
-            service.connections = Some(open_by_service.remove(&service.listen).unwrap_or(0));
+            service.connections = open_by_service.remove(&service.listen).unwrap_or(0);
             service.is_imbalanced = imbalances.is_lasting(service.listen, now);
             for target in &mut service.targets {
                 target.connections = open(target.id);
@@ -178,7 +178,9 @@ impl AgentView {
         status.moving.retain(|target| target.connections > 0);
         for target in &mut status.draining {
             target.connections = open(target.id);
-            target.sessions = busy(target.id).or(target.sessions.take());
+            if let Some(sessions) = busy(target.id) {
+                target.sessions = sessions;
+            }
         }
         status.draining.retain(|target| target.connections > 0);
         for ((pool, server), server_override) in self.overrides.iter() {

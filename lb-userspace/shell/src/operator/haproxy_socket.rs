@@ -78,6 +78,7 @@ impl FurtherSocket {
                     "Scripts only reach lb at {wanted} through a link, which lb cannot see."
                 ),
                 mend: link,
+                manual: "reference/configuration.md#haproxy_socket-scripts-for-haproxy".to_owned(),
             });
             return;
         }
@@ -96,6 +97,7 @@ impl FurtherSocket {
             urgency: Urgency::Soon,
             what: format!("Scripts do not reach lb at {wanted}."),
             mend,
+            manual: "reference/configuration.md#haproxy_socket-scripts-for-haproxy".to_owned(),
         });
     }
 

@@ -110,8 +110,8 @@ pub(crate) mod tests {
             "table": { "flows": 0, "flows_max": 2, "pending": 0, "pending_max": 2 },
         });
         Snapshot {
-            status: Arc::new(serde_json::from_value(status).unwrap()),
-            stats: Arc::new(serde_json::from_value(stats).unwrap()),
+            status: Arc::new(lb_api::sample::status(status)),
+            stats: Arc::new(lb_api::sample::stats(stats)),
         }
     }
 

@@ -12,6 +12,7 @@ use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::Reason;
 use lb_config::{Hook, Limits};
 use lb_kernel::counters::{Counters, Counts, at_index};
+use lb_kernel::events::ReceivedEvents;
 use lb_kernel::flows::{
     ClosedFlows, Connection, ConnectionFilter, ConnectionList, FlowSweeper, Sweep,
 };
@@ -42,8 +43,8 @@ pub struct KernelReader {
     closed: Arc<ClosedFlows>,
     /// Number of events that the kernel program reported before this agent started.
     events_before_start: u64,
-    /// Number of events that this agent has received from the kernel program.
-    events_received: Arc<AtomicU64>,
+    /// The events that this agent has received from the kernel program.
+    events_received: Arc<ReceivedEvents>,
     /// The highest number of dropped events that was reported so far.
     max_events_dropped: AtomicU64,
     sockets: SocketTable,
@@ -59,7 +60,7 @@ impl KernelReader {
     /// A BPF map with counters is missing.
     pub fn open(
         datapath: &Datapath,
-        events_received: Arc<AtomicU64>,
+        events_received: Arc<ReceivedEvents>,
         flow_sweeper: Arc<FlowSweeper>,
         last_sweep: Arc<Mutex<Arc<Sweep>>>,
         closed: Arc<ClosedFlows>,
@@ -124,7 +125,7 @@ impl KernelReader {
         // Read the kernel's counter before `events_received`. In the opposite order, an event that
         // arrives in between would be counted as dropped.
         let sent = self.counters.event_count().map_err(io::Error::other)?;
-        let received = self.events_received.load(Ordering::Relaxed);
+        let received = self.events_received.count.load(Ordering::Relaxed);
         let dropped = sent.saturating_sub(self.events_before_start + received);
         // Events that arrive between the two reads make the difference too small. The result is a
         // counter, so never return less than before.
@@ -166,6 +167,10 @@ impl PathReader {
         status.proxied_at_vips = self.proxy.connections_at_vips();
         status.host_concerns.extend(self.queues.concern());
         status.host_concerns.extend(self.proxy.concern());
+        let denial = kernel.and_then(|kernel| kernel.events_received.last_denial.get());
+        let denial = denial.max(self.proxy.policy().last_denial.get());
+        let denial = denial.and_then(|denial| denial.concern(&status.services));
+        status.host_concerns.extend(denial);
         let queues = self.queues.status();
         for service in &mut status.services {
             service.queue = queues.get(&service.listen).copied();

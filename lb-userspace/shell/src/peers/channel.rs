@@ -59,6 +59,8 @@ impl ChannelKeys {
                 path.display()
             ));
         }
+        // The secret can be any bytes. A byte order mark is a part of it, because the other balancer
+        // may run a release that derives its key from the same file with the mark.
         let secret = fs::read(path).map_err(explain)?;
         let secret = secret.trim_ascii();
         if secret.len() < SECRET_MIN {
@@ -268,6 +270,20 @@ mod tests {
         assert!(connects(&ours, &keys(&[b'a'; 64])));
         assert!(!connects(&ours, &theirs));
         assert!(!connects(&theirs, &ours));
+    }
+
+    #[test]
+    fn a_byte_order_mark_is_a_part_of_the_secret() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for mark in [&b"\xef\xbb\xbf"[..], b"\xff\xfe"] {
+            let secret = [mark, &[b'a'; 64]].concat();
+            fs::write(&file, [&secret[..], b"\r\n"].concat()).unwrap();
+            let expected = ChannelKeys::from_secret(&secret).unwrap();
+            assert!(connects(
+                &ChannelKeys::read(file.path()).unwrap(),
+                &expected
+            ));
+        }
     }
 
     #[test]

@@ -128,7 +128,9 @@ impl Link {
     /// Returns the state of the replication, for operators.
     pub(super) fn status(&self) -> PeerStatus {
         let (state, sweep) = (self.state(), self.sweep());
+        let release = state.release.clone();
         let mut status = PeerStatus {
+            other_version: release.filter(|release| *release != self.group.hello.release),
             synced: state.is_synced,
             connections: sweep.forwarded,
             ..PeerStatus::new(self.address())

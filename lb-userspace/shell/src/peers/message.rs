@@ -19,6 +19,9 @@ use super::ways::Host;
 /// fields need no new version, because an older release skips them.
 pub(super) const VERSION: u32 = 1;
 
+/// The oldest release that can be the other balancer, as its major and minor version.
+const OLDEST_RELEASE: [u32; 2] = [0, 7];
+
 /// Maximum length of a message in bytes.
 const LENGTH_MAX: usize = 1 << 22;
 /// Maximum number of connections in a message.
@@ -153,7 +156,7 @@ pub(super) enum Message {
 /// compares the versions, so that both balancers can report a difference.
 ///
 /// # Errors
-/// The connection fails, or the other balancer has another version of the protocol.
+/// The connection fails, or the other balancer has another version of the protocol, or is too old.
 pub(super) fn exchange_hello(stream: &mut (impl Read + Write), own: &Hello) -> io::Result<Hello> {
     write_control(stream, &Control::Hello(own.clone()))?;
     stream.flush()?;
@@ -168,6 +171,17 @@ pub(super) fn exchange_hello(stream: &mut (impl Read + Write), own: &Hello) -> i
             "it uses version {} of the replication protocol, and this balancer version {}; \
              install the same release of lb on both",
             peer.version, own.version
+        )));
+    }
+    let numbers = peer
+        .release
+        .split('.')
+        .map_while(|number| number.parse::<u32>().ok());
+    if numbers.lt(OLDEST_RELEASE) {
+        let [major, minor] = OLDEST_RELEASE;
+        return Err(io::Error::other(format!(
+            "it runs lb {}, which is too old for lb {}; upgrade it to {major}.{minor}.0 or later",
+            peer.release, own.release
         )));
     }
     Ok(peer)
@@ -291,6 +305,27 @@ mod tests {
         ] {
             serde_json::from_str::<Control>(text).expect(text);
         }
+    }
+
+    #[test]
+    fn a_release_that_is_too_old_is_named_with_its_upgrade() {
+        let hello = |release: &str| Hello {
+            version: VERSION,
+            release: release.to_owned(),
+            ..Hello::default()
+        };
+        let greet = |release| {
+            let (mut own, mut peer) = std::os::unix::net::UnixStream::pair().unwrap();
+            write_control(&mut peer, &Control::Hello(hello(release))).unwrap();
+            exchange_hello(&mut own, &hello("0.8.0")).map_err(|error| error.to_string())
+        };
+        for release in ["0.7.0", "0.8.0-rc.1", "0.10.0", "1.0.0"] {
+            assert_eq!(greet(release), Ok(hello(release)));
+        }
+        assert_eq!(
+            greet("0.6.0").unwrap_err(),
+            "it runs lb 0.6.0, which is too old for lb 0.8.0; upgrade it to 0.7.0 or later"
+        );
     }
 
     #[test]

@@ -78,8 +78,8 @@ pub enum PeerRequest {
 pub struct AcceptedTarget {
     /// The target, and its current generation.
     pub version: TargetVersion,
-    /// True if the service only uses the leader.
-    pub needs_leader: bool,
+    /// See [`Agent::lost_lead_at`](lb_engine::Agent::lost_lead_at).
+    pub lost_lead_at: Option<Instant>,
 }
 
 /// The connections to the other balancers.
@@ -284,7 +284,7 @@ impl PeerLink {
     }
 
     /// Returns the last notice of each other balancer. There is none while that balancer is not
-    /// connected, or if its release sends none.
+    /// connected.
     #[must_use]
     pub fn notices(&self) -> Notices {
         let notice = |link: Link| (link.address(), link.state().notice.clone());

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use lb_common::tables::flow::{TargetVersion, Tick};
 use lb_common::tables::replication::ReplicaMark;
-use lb_common::tables::target::Generation;
 use lb_kernel::clock;
 use lb_kernel::flows::{ConnectionWriter, RejectedConnections, ReplicaProbes};
 use tracing::{debug, info, warn};
@@ -32,11 +31,11 @@ pub(super) struct Receiver {
     refused: BTreeMap<u16, (Target, String)>,
     /// When the refused targets were last checked.
     last_refusal_check: Instant,
-    /// Leaders without a term, by their ID on the other balancer. Each entry stores the other
-    /// balancer's description of the target, and the local generation when that description was
-    /// first accepted. A newer local generation means that this balancer has seen the server lose
-    /// the lead, and the other balancer has not.
-    leaders: BTreeMap<u16, (Target, Generation)>,
+    /// Targets without a term, by their ID on the other balancer. Each entry stores the other
+    /// balancer's description of the target, and [`AcceptedTarget::lost_lead_at`] when that
+    /// description was first accepted. A later time means that this balancer has seen the server
+    /// lose the lead, and the other balancer has not.
+    first_accepted: BTreeMap<u16, (Target, Option<Instant>)>,
     probes: PendingProbes,
 }
 
@@ -58,7 +57,7 @@ impl Receiver {
             targets: BTreeMap::new(),
             refused: BTreeMap::new(),
             last_refusal_check: Instant::now(),
-            leaders: BTreeMap::new(),
+            first_accepted: BTreeMap::new(),
             probes: PendingProbes::None,
         }
     }
@@ -90,7 +89,7 @@ impl Receiver {
                 .take()
                 .is_some_and(|last| last.host == Host::default());
             state.received_until = None;
-            (state.table, state.notice) = (None, None);
+            (state.table, state.release, state.notice) = (None, None, None);
             state.is_synced = false;
             state.receive_error = Some(error);
             drop(state);
@@ -154,8 +153,9 @@ impl Receiver {
         let mut sync_start: Option<Tick> = None;
         let mut completeness = Completeness::default();
         let mut rejected = RejectedConnections::default();
-        self.leaders.clear();
+        self.first_accepted.clear();
         self.link.state().table = Some(peer.table);
+        self.link.state().release = Some(peer.release.clone());
         self.writer.update_addresses()?;
         loop {
             match message::read(&mut stream)? {
@@ -200,7 +200,7 @@ impl Receiver {
                             duration_ms,
                             removed, "received all connections of the other balancer"
                         );
-                        self.leaders.retain(|id, _| {
+                        self.first_accepted.retain(|id, _| {
                             self.targets.contains_key(id) || self.refused.contains_key(id)
                         });
                         let mut state = self.link.state();
@@ -295,17 +295,16 @@ impl Receiver {
     /// has not. Always returns false for a leader that reports a term: if both balancers know the
     /// same term, the server has been the leader all along.
     fn was_reset(&mut self, target: &Target, accepted: AcceptedTarget) -> bool {
-        if !accepted.needs_leader || target.description.term.is_some() {
+        if target.description.term.is_some() {
             return false;
         }
-        let generation = accepted.version.generation;
-        let known = self.leaders.get(&target.id);
-        if let Some((known, first_generation)) = known
+        if let Some((known, lost_lead_at)) = self.first_accepted.get(&target.id)
             && known == target
         {
-            return *first_generation != generation;
+            return accepted.lost_lead_at > *lost_lead_at;
         }
-        self.leaders.insert(target.id, (target.clone(), generation));
+        let entry = (target.clone(), accepted.lost_lead_at);
+        self.first_accepted.insert(target.id, entry);
         false
     }
 }

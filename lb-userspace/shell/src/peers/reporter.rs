@@ -186,8 +186,8 @@ impl Reporter {
                 (progress.has_lost_changes, progress.is_up_to_date) = (true, false);
                 self.link.state().must_sync = true;
             }
-            // The notice comes before the first status. So a balancer that has a status knows whether
-            // this release sends notices.
+            // The notice comes before the first status. So a balancer that counts as connected has
+            // also reported its fitness.
             let notice = Arc::clone(&self.link.group.notice.lock());
             if !sent_notice
                 .as_ref()

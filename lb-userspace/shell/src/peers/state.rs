@@ -105,6 +105,8 @@ pub(super) struct State {
     pub must_sync: bool,
     /// The ID of the other balancer's connection table, while it is connected.
     pub table: Option<u32>,
+    /// The other balancer's version of `lb`, while it is connected.
+    pub release: Option<String>,
     /// The other balancer's last notice, while it is connected.
     pub notice: Option<Arc<Notice>>,
 }
@@ -117,11 +119,11 @@ impl State {
         self.is_status_outdated |= self.own_status != old;
     }
 
-    /// Sets the sync interval to a third of the shortest `idle_timeout`. Only a full sync restarts
+    /// Sets the sync interval to a third of the shortest idle timeout. Only a full sync restarts
     /// the idle timer of a replicated connection.
     pub(super) fn configure(&mut self, config: &Config) {
         let services = config.services.values();
-        let interval = services.map(|service| service.idle_timeout / 3).min();
+        let interval = services.map(|service| service.min_idle_timeout / 3).min();
         self.update_own_status(|status| status.sync_interval = interval);
     }
 

@@ -29,7 +29,7 @@ fn reporting_balancer() -> Link {
             reporting_since: Instant::now().checked_sub(2 * TIMEOUT),
             ..State::default()
         }]),
-        hello: Hello::default(),
+        hello: hello_of_this_release(),
         notice: Mutex::default(),
         known: Arc::default(),
     });
@@ -127,7 +127,7 @@ fn texts_of_the_other_balancer_are_printable() {
     let messages = |text: &str| {
         let hello = Hello {
             release: text.to_owned(),
-            ..Hello::default()
+            ..hello_of_this_release()
         };
         let status = Status {
             refused: vec![(1, text.to_owned())],
@@ -158,7 +158,7 @@ fn both_balancers_report_different_protocol_versions() {
         let (first, second) = UnixStream::pair().unwrap();
         let hello = |version| Hello {
             version,
-            ..Hello::default()
+            ..hello_of_this_release()
         };
         let keys = ChannelKeys::from_secret(&[b'a'; 64]).unwrap();
         let server = ServerConnection::new(keys.server).unwrap();
@@ -198,4 +198,11 @@ fn a_standby_follows_the_only_active_balancer() {
     assert_eq!(role(false, [true, true]), (several, several));
     // The balancer of the other link has taken over.
     assert_eq!(role(true, [false, true]), (several, Role::Standby(1)));
+}
+
+fn hello_of_this_release() -> Hello {
+    Hello {
+        release: env!("CARGO_PKG_VERSION").to_owned(),
+        ..Hello::default()
+    }
 }

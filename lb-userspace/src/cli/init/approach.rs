@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lb_checks::probe::inspect::Inspector;
+use lb_config::toml_text::to_table;
 use lb_config::{Endpoint, Origin, Pool, System};
 use toml::{Table, Value, toml};
 
@@ -27,8 +28,8 @@ impl Approach {
         let mut check = check_keys(system, tls, &AccessOptions::default());
         if tls == Some(true) {
             let mut keys = certificate_keys(&target.access);
-            keys.extend(toml! { verify = false });
-            check.insert("tls".to_owned(), keys.into());
+            keys.verify = Some(false);
+            check.insert("tls".to_owned(), to_table(&keys).into());
         }
         Self::of_tables(system, [("check", check), ("role", target.role_keys())])
     }
@@ -37,7 +38,7 @@ impl Approach {
     pub fn with_access(system: &'static System, tls: Option<bool>, target: &Target) -> Self {
         let tables = [
             ("check", check_keys(system, tls, &target.access)),
-            ("login", login_keys(system, &target.access)),
+            ("login", login_keys(&target.access)),
             ("role", target.role_keys()),
         ];
         Self::of_tables(system, tables)

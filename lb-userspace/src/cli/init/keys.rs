@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use lb_config::{CheckType, System};
+use lb_config::toml_text::to_table;
+use lb_config::{CheckType, Login, System, TlsKeys};
 use toml::{Table, Value};
 
 use super::target::AccessOptions;
@@ -37,19 +38,11 @@ pub(super) fn check_keys(system: &System, tls: Option<bool>, access: &AccessOpti
             Table::from_iter([(name.clone(), source.into())]).into(),
         );
     }
-    let mut keys = certificate_keys(access);
-    keys.extend(
-        access
-            .ca_file
-            .as_deref()
-            .map(|file| ("ca_file".to_owned(), path_value(file))),
-    );
-    keys.extend(
-        access
-            .server_name
-            .as_deref()
-            .map(|name| ("server_name".to_owned(), name.into())),
-    );
+    let keys = to_table(&TlsKeys {
+        ca_file: access.ca_file.as_deref().map(Into::into),
+        server_name: access.server_name.clone(),
+        ..certificate_keys(access)
+    });
     if !keys.is_empty() {
         set("tls", keys.into());
     }
@@ -57,41 +50,25 @@ pub(super) fn check_keys(system: &System, tls: Option<bool>, access: &AccessOpti
 }
 
 /// Returns the keys of `tls` for the client certificate.
-pub(super) fn certificate_keys(access: &AccessOptions) -> Table {
-    let files = [
-        ("certificate", &access.cert_file),
-        ("key", &access.key_file),
-    ]
-    .into_iter();
-    files
-        .filter_map(|(key, file)| Some((key.to_owned(), path_value(file.as_deref()?))))
-        .collect()
+pub(super) fn certificate_keys(access: &AccessOptions) -> TlsKeys {
+    TlsKeys {
+        certificate: access.cert_file.as_deref().map(Into::into),
+        key: access.key_file.as_deref().map(Into::into),
+        ..TlsKeys::default()
+    }
 }
 
 /// Returns the keys of `login`.
-pub(super) fn login_keys(system: &System, access: &AccessOptions) -> Table {
-    let can_be_exposed = access.has_secret() && system.check_type() == CheckType::Postgresql;
+pub(super) fn login_keys(access: &AccessOptions) -> Table {
     let bearer_token = (access.token_file.as_deref()).filter(|_| access.token_header.is_none());
-    let keys = [
-        ("user", access.user.as_deref().map(Value::from)),
-        (
-            "password",
-            access
-                .password
-                .as_ref()
-                .map(|password| password.0.as_str().into()),
-        ),
-        (
-            "password_file",
-            access.password_file.as_deref().map(path_value),
-        ),
-        ("token_file", bearer_token.map(path_value)),
-        ("database", access.database.as_deref().map(Value::from)),
-        ("allow_cleartext", can_be_exposed.then_some(false.into())),
-    ];
-    let keys = keys.into_iter();
-    keys.filter_map(|(key, value)| Some((key.to_owned(), value?)))
-        .collect()
+    to_table(&Login {
+        user: access.user.clone(),
+        password: access.password.clone(),
+        password_file: access.password_file.as_deref().map(Into::into),
+        token_file: bearer_token.map(Into::into),
+        database: access.database.clone(),
+        allow_cleartext: false,
+    })
 }
 
 fn path_value(path: &Path) -> Value {

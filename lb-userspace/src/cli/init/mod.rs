@@ -8,6 +8,7 @@
 
 mod approach;
 mod ask;
+mod clients;
 mod conclude;
 mod keys;
 mod peers;
@@ -90,6 +91,8 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
 
     let conclusion = conclude::for_file(&target, &survey, pages.as_ref(), host)?;
 
+    conclusion.plan.check_allowed_clients().map_err(invalid)?;
+
     let text = conclusion.plan.to_string();
     let lro_advice = match Config::parse(&text) {
         Ok(config) => runtime.block_on(lro_advice(&config)),
@@ -101,6 +104,9 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     out.flush()?;
     let mut report = conclusion.report;
     report.extend(lro_advice);
+    let nics = runtime.block_on(Nics::read()).unwrap_or_default();
+    let refused = conclusion.plan.describe_refused_networks(&nics);
+    report.extend(refused.map(|text| format!("\n{text}")));
     report.extend(conclusion.note.map(|note| format!("\n{note}")));
     log::print_line(&printable_lines(&report.join("\n")));
     Ok(())

@@ -32,6 +32,8 @@ pub(super) struct PoolPlan {
     pub has_session_login: bool,
     /// Replaces the system's value.
     pub discover: Option<Value>,
+    /// Replaces the system's `identity.cluster`.
+    pub cluster_id: Option<Value>,
     /// The name that a comment offers for `identity.expect`.
     pub cluster_name: Option<String>,
     pub role: RolePlan,
@@ -43,8 +45,6 @@ pub(super) struct PoolPlan {
 pub(super) struct Offers {
     /// For `check.path`.
     pub readiness_path: Option<&'static str>,
-    /// For `identity.cluster`.
-    pub cluster_id: Option<Value>,
 }
 
 /// How the servers show their roles, as far as that differs from the system's defaults.

@@ -9,6 +9,8 @@ use lb_config::{Endpoint, Password, System};
 use percent_encoding::percent_decode_str;
 use toml::{Table, toml};
 
+use super::clients::Clients;
+
 /// How checks and clients get access to the servers.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(id = "access")]
@@ -20,6 +22,10 @@ pub(in crate::cli) struct AccessOptions {
     /// server on this host has one of the two]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
     pub listen_port: Option<u16>,
+    /// The clients that can connect: networks, `private` or `all` [default: private if all servers and
+    /// the VIP have private addresses, else all]
+    #[arg(long, value_name = "NETWORK[,NETWORK…]", value_delimiter = ',')]
+    pub allow: Vec<Clients>,
     /// Which servers get the reads. Those of followers can be stale [default: followers; but for `lb run
     /// raft://…`, the leader unless the nodes have /replica]
     #[arg(long, value_name = "WORD", value_enum)]

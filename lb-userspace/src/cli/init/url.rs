@@ -7,6 +7,7 @@ use std::time::Duration;
 use lb_config::Member;
 use lb_engine::balancer::StateFile;
 use lb_engine::layers::MemberCache;
+use lb_host::network::nics::Nics;
 use lb_host::network::resolver::SystemResolver;
 use lb_kernel::load::{OpenError, check_privileges};
 use tokio::runtime::Runtime;
@@ -55,7 +56,13 @@ pub(in crate::cli) fn configuration_for(
         }
     };
     let plan = with_possible_hook(conclude::single_balancer(pool, network));
-    if let Some(note) = conclude::describe_moved_ports(&plan) {
+    plan.check_allowed_clients().map_err(invalid)?;
+    let nics = runtime.block_on(Nics::read()).unwrap_or_default();
+    let notes = [
+        conclude::describe_moved_ports(&plan),
+        plan.describe_refused_networks(&nics),
+    ];
+    for note in notes.into_iter().flatten() {
         info!("{note}");
     }
     let (sender, receiver) = watch::channel(plan.to_string());
@@ -105,6 +112,7 @@ impl Updater {
             Ok(pool) => self.plan.pool = log_findings(pool),
             Err(failure) => error!("{failure}"),
         }
+        self.plan.network.has_private_servers = survey.network.has_private_servers;
         self.publish();
     }
 

@@ -42,9 +42,6 @@ pub(super) fn run_during_pause(
     program_arguments: &[OsString],
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
-    if arguments.switchover {
-        check_route(arguments)?;
-    }
     let interrupts = Interrupts::block().map_err(Failure::Runtime)?;
     let sleep = |time: Duration| match interrupts.wait(time.as_millis() as u16) {
         Some(Interrupt { signal, .. }) => Err(Failure::DuringPause {
@@ -127,14 +124,20 @@ pub(super) fn run_during_pause(
     conclude(problems)
 }
 
-/// Rejects `--switchover` for a service that does not follow the leader, before any client waits.
-fn check_route(arguments: &Pause) -> Result<(), Failure> {
+/// Adds `--drain` if the service's open connections would lose writes in a switchover. Rejects
+/// `--switchover` for a service that does not follow the leader, before any client waits.
+pub(super) fn fit_to_service(arguments: &mut Pause) -> Result<(), Failure> {
     let status: Status = client::fetch(&arguments.connection.socket, path::STATUS)?;
-    let (name, mut services) = (&arguments.service, status.services.iter());
-    let is_wrong = services.any(|it| it.name == *name && it.route != Route::Leader);
-    conclude(Vec::from_iter(is_wrong.then(|| {
-        format!("{name} does not have route = \"leader\"; omit --switchover")
-    })))
+    let name = arguments.service.without_address();
+    if let Some(service) = status.services.iter().find(|it| it.name == name) {
+        if arguments.switchover && service.route != Route::Leader {
+            let problem = format!("{name} does not have route = \"leader\"; omit --switchover");
+            return conclude(vec![problem]);
+        }
+        let pool = status.pool(&service.pool);
+        arguments.drain |= pool.is_some_and(|pool| pool.loses_writes_in_switchover);
+    }
+    Ok(())
 }
 
 fn conclude(problems: Vec<String>) -> Result<(), Failure> {

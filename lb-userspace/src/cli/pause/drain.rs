@@ -98,12 +98,15 @@ impl Drain<'_> {
     /// Gives the agent the time to see a request on each busy connection, while no client waits yet.
     /// Returns the open work, unless the pause has to begin at once.
     fn watch(&self) -> Result<Option<OpenWork>, Failure> {
-        // An earlier release has no such list. A pause that already runs must not be interrupted.
-        let list = || self.open_work().ok().filter(|work| !work.paused);
-        match self.arguments.drain.then(list).flatten() {
+        if !self.arguments.drain {
+            return Ok(None);
+        }
+        // A pause that already runs must not be interrupted.
+        let list = || Ok(Some(self.open_work()?).filter(|work| !work.paused));
+        match list()? {
             Some(work) if work.watched > 0 => {
                 (self.sleep)(WINDOW_PROBE_TIME)?;
-                Ok(list())
+                list()
             }
             work => Ok(work),
         }

@@ -33,9 +33,7 @@ impl Snapshot {
         Ok(Self {
             status: client::fetch(socket, path::STATUS)?,
             stats: client::fetch(socket, path::STATS)?,
-            // Agents of the first release have no events.
-            events: client::fetch(socket, path::EVENTS)
-                .map_or(Vec::new(), |Events { events }| events),
+            events: client::fetch::<Events>(socket, path::EVENTS)?.events,
             at: Instant::now(),
         })
     }

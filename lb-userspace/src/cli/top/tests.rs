@@ -25,7 +25,7 @@ fn snapshot(connections: u64) -> Snapshot {
         "version": "0.2.0", "interface": "eth0", "hook": "xdp-native", "pid": 1, "uptime_ms": 12_000_000,
         "services": [{
             "name": "kv-write", "listen": "10.0.0.100:8080", "route": "leader", "algorithm": "maglev",
-            "pool": "kv", "state": "serving",
+            "pool": "kv", "state": "serving", "connections": 3,
             "targets": [{ "id": 1, "server": "n1", "address": "10.0.0.11:8081", "connections": 3 }],
         }],
         "pools": [{
@@ -49,8 +49,8 @@ fn snapshot(connections: u64) -> Snapshot {
         "id": 1, "at_ms": 1_766_035_175_000_u64, "kind": "server", "text": "server kv/n3 is DOWN", "bad": true,
     });
     Snapshot {
-        status: from_value(status).unwrap(),
-        stats: from_value(stats).unwrap(),
+        status: lb_api::sample::status(status),
+        stats: lb_api::sample::stats(stats),
         events: vec![from_value(event).unwrap()],
         at: std::time::Instant::now(),
     }

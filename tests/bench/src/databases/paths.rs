@@ -111,7 +111,7 @@ impl Hosts {
             (Path::Direct, start_postgresql(&lab)?),
             (
                 Path::Direct,
-                node.spawn(redis, &lab.run_directory().join("redis.log"))?,
+                node.spawn_server(redis, &lab.run_directory().join("redis.log"))?,
             ),
             (Path::Haproxy, haproxy("haproxy".as_ref(), 0)?),
             (
@@ -227,7 +227,7 @@ fn start_haproxy(lab: &Lab, host: &Namespace, program: &FilePath, offset: u16) -
     fs::write(&file, text)?;
     let mut command = Command::new(program);
     command.arg("-db").arg("-f").arg(&file);
-    host.spawn(command, &file.with_extension("log"))
+    host.spawn_server(command, &file.with_extension("log"))
 }
 
 /// Starts PgBouncer with its default, session pooling, which works with prepared statements.
@@ -242,7 +242,7 @@ fn start_pgbouncer(lab: &Lab, host: &Namespace) -> Result<Process> {
     fs::write(&file, text)?;
     let mut command = as_postgres("pgbouncer".as_ref());
     command.arg(file);
-    host.spawn(command, &lab.run_directory().join("pgbouncer.log"))
+    host.spawn_server(command, &lab.run_directory().join("pgbouncer.log"))
 }
 
 fn start_postgresql(lab: &Lab) -> Result<Process> {
@@ -265,7 +265,7 @@ fn start_postgresql(lab: &Lab) -> Result<Process> {
     postgres.args(["-c", "dynamic_shared_memory_type=mmap"]);
     postgres.args(["-h", "*", "-k", "", "-F", "-D"]).arg(data);
     let log = lab.run_directory().join("postgresql.log");
-    lab.node(1).spawn(postgres, &log)
+    lab.node(1).spawn_server(postgres, &log)
 }
 
 /// Returns the directory with the programs of the newest PostgreSQL from Debian's packages.

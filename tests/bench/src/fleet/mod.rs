@@ -147,7 +147,7 @@ fn configuration(clusters: u16, vip: Ipv4Addr) -> String {
         )
     };
     let clusters: String = (0..clusters).map(cluster).collect();
-    format!("interface = \"{NIC}\"\ncgroup = \"none\"\n{clusters}")
+    format!("interface = \"{NIC}\"\nfirewall = \"bypass\"\ncgroup = \"none\"\n{clusters}")
 }
 
 fn start_haproxy(lab: &Lab, clusters: u16) -> Result<Process> {

@@ -72,6 +72,7 @@ pub struct Tcp {
     acknowledgment: u32,
     window: u16,
     ttl: u8,
+    traffic_class: u8,
     identification: u16,
     options: Vec<u8>,
     payload: Vec<u8>,
@@ -90,6 +91,7 @@ pub fn segment(leg: Leg, flags: u8) -> Tcp {
         acknowledgment: 0,
         window: 64_240,
         ttl: 64,
+        traffic_class: 0,
         identification: 0x1234,
         options: Vec::new(),
         payload: Vec::new(),
@@ -129,6 +131,13 @@ impl Tcp {
     #[must_use]
     pub fn ttl(mut self, ttl: u8) -> Self {
         self.ttl = ttl;
+        self
+    }
+
+    /// Sets the DSCP and ECN.
+    #[must_use]
+    pub fn traffic_class(mut self, class: u8) -> Self {
+        self.traffic_class = class;
         self
     }
 
@@ -223,7 +232,7 @@ impl Tcp {
             Checksum::Partial => set_partial_tcp_checksum(&mut bytes),
         }
         bytes.extend(std::iter::repeat_n(0xee, self.padding));
-        bytes
+        with_traffic_class(bytes, self.traffic_class)
     }
 }
 
@@ -395,7 +404,28 @@ pub fn encapsulate(frame: &[u8], addresses: (IpAddr, IpAddr)) -> Vec<u8> {
     };
     let outer = network_header(addresses, protocol, (64, 0), end - network);
     let (link, packet) = frame.split_at(network);
-    [link, &outer, packet].concat()
+    with_traffic_class([link, &outer, packet].concat(), traffic_class(packet))
+}
+
+/// Returns the DSCP and ECN of a packet without its link header.
+fn traffic_class(packet: &[u8]) -> u8 {
+    match packet[0] >> 4 {
+        4 => packet[1],
+        _ => packet[0] << 4 | packet[1] >> 4,
+    }
+}
+
+/// Sets the DSCP and ECN of a frame.
+fn with_traffic_class(mut frame: Vec<u8>, class: u8) -> Vec<u8> {
+    let at = packet_parts(&frame).expect("a packet").network;
+    if frame[at] >> 4 == 4 {
+        frame[at + 1] = class;
+        set_ip_checksum(&mut frame);
+    } else {
+        frame[at] = 0x60 | class >> 4;
+        frame[at + 1] = class << 4 | frame[at + 1] & 0x0f;
+    }
+    frame
 }
 
 /// Converts a TCP frame from IPv4 to IPv6. `map_address` and `map_port` convert the addresses and
@@ -424,7 +454,7 @@ pub fn convert_to_ipv6(
         return encapsulate(&inner, (address(12).into(), address(16).into()));
     }
     let mut bytes = link[..link.len() - 2].to_vec();
-    bytes.extend([0x86, 0xdd, 0x60, 0, ip[4], ip[5]]);
+    bytes.extend([0x86, 0xdd, 0x60 | ip[1] >> 4, ip[1] << 4, ip[4], ip[5]]);
     bytes.extend(((parts.end - parts.transport) as u16).to_be_bytes());
     bytes.extend([6, ip[8]]);
     bytes.extend(address(12).octets());

@@ -52,6 +52,7 @@ pub fn load(binary: Option<&Path>, settings: Settings) -> Result<Program> {
         r#"interface = "{NIC}"
 hook = "xdp-generic"
 cgroup = "none"
+firewall = "bypass"
 limits = {{ connections = {connections} }}
 snat = {{ addresses = {sources:?} }}"#
     );

@@ -51,7 +51,7 @@ pub(super) fn check_switchovers(example: &Example<Patroni>) {
     let client = example.lab.client().clone();
     let start = operator.command(&format!("exec {}", commands_of(EXAMPLE, "pgbouncer --")[0]));
     let log = operator.directory.join("pgbouncer.log");
-    let pgbouncer = client.spawn(start, &log).unwrap();
+    let pgbouncer = client.spawn_server(start, &log).unwrap();
     let create_table = ["create table if not exists t (x int)"];
     let is_ready = wait_until(Patroni::WAIT_TIMEOUT, || {
         let created = client.enter(|| patient_psql(PGBOUNCER.into(), &create_table));

@@ -60,7 +60,9 @@ pub(super) fn check_beside_haproxy(example: &Example<Patroni>) {
     let start_haproxy = |primary| {
         let mut command = Command::new("haproxy");
         command.args(["-db", "-f"]).arg(&path);
-        let haproxy = host.spawn(command, &directory.join("running.log")).unwrap();
+        let haproxy = host
+            .spawn_server(command, &directory.join("running.log"))
+            .unwrap();
         assert!(
             wait_until(Patroni::WAIT_TIMEOUT, || server_at(5000) == Some(primary)),
             "{}",

@@ -76,7 +76,7 @@ fn check(system: &str, requirements: &[&str]) {
     let nodes = [1, 2, 3].map(|id| {
         let log = lab.run_directory().join(format!("n{id}.log"));
         lab.node(id)
-            .spawn(shell(&format!("serve {id}")), &log)
+            .spawn_server(shell(&format!("serve {id}")), &log)
             .unwrap()
     });
     let fail = |error: anyhow::Error| -> ! {

@@ -118,7 +118,7 @@ impl Life {
         let process = self
             .lab
             .node(id)
-            .spawn(self.command(&format!("{verb} {id} {leader}")), &log);
+            .spawn_server(self.command(&format!("{verb} {id} {leader}")), &log);
         self.processes.push(process.unwrap());
     }
 

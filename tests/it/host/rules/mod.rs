@@ -16,7 +16,6 @@ const NETWORK: &str = "ip link add eth0 up type veth peer eth1
 
 /// The proxy may not step in, so each rule that applies causes a warning.
 const FILE: &str = "interface = ['eth0', 'eth1']
-    firewall = 'obey'
     pool.p.server = '10.0.0.11:5432'
     service.s = { listen = '10.0.0.5:5000', pool = 'p', proxy_fallback = false }";
 
@@ -43,13 +42,15 @@ fn expect(answer: &str, file: &str, script: &str, rules: &str) {
     let found = match Vec::from_iter(
         output
             .lines()
-            .filter(|line| line.contains("warning:") && line.contains("bypass")),
+            .filter(|line| line.contains("warning:"))
+            .filter(|line| line.contains("bypass") || line.contains("refuses")),
     )[..]
     {
         [] => "no",
         [line] if line.contains("cannot read") => "unread",
         [line] if line.contains("of s may bypass") => "unknown",
         [line] if line.contains("of s bypass") => "yes",
+        [line] if line.contains("s refuses the connections that") => "refused",
         _ => "another message",
     };
     assert_eq!(found, answer, "{script}\n{rules}\n{output}");
@@ -141,28 +142,6 @@ mod variants {
     }
 
     #[test]
-    fn only_rules_that_can_block_input_are_a_firewall() {
-        privileged!();
-        let file = FILE
-            .replace("firewall = 'obey'", "")
-            .replace(", proxy_fallback = false", "");
-        for (hook, rules, blocks) in [
-            ("input", "policy drop", true),
-            ("input", "ip saddr @far reject", true),
-            ("input", "tcp dport vmap @ports", true),
-            ("input", "accept comment \"never drop\"", false),
-            ("forward", "policy drop", false),
-        ] {
-            let output = check(&file, LOAD_NFT, &table(hook, rules));
-            assert_eq!(
-                output.contains("has a firewall"),
-                blocks,
-                "{rules}: {output}"
-            );
-        }
-    }
-
-    #[test]
     fn missing_programs_cause_one_note_if_a_table_is_in_use() {
         privileged!();
         let script = format!("{LOAD_NFT}; PATH=/no/programs");
@@ -187,6 +166,32 @@ mod variants {
     }
 
     #[test]
+    fn a_doubtful_mark_counts_if_its_routing_rule_leads_elsewhere() {
+        privileged!();
+        let tailscale = "ip rule add fwmark 0x80000/0xff0000 lookup main pref 5210
+            ip rule add fwmark 0x80000/0xff0000 unreachable pref 5250";
+        for (mark, route, counts) in [
+            ("1", "10.0.0.11 via 192.0.2.1", true),
+            ("1", "unreachable default", true),
+            ("meta mark | 3", "10.0.0.11 via 10.0.0.1", true),
+            ("1", "10.0.0.12 via 192.0.2.1", false),
+            ("1", "10.0.0.11 dev eth0", false),
+            ("1", "local default dev lo", false),
+            ("0x4000", "10.0.0.11 via 192.0.2.1", false),
+            ("0x80000", "10.0.0.11 via 192.0.2.1", false),
+        ] {
+            let script = format!(
+                "{LOAD_NFT}; ip link set lo up; {tailscale}
+                ip route add table 100 {route}; ip rule add fwmark 1/1 table 100 pref 100"
+            );
+            let rules = table("output", &format!("ip daddr @far meta mark set {mark}"));
+            let output = check(FILE, &script, &rules);
+            let found = output.contains("may bypass a route for marked packets");
+            assert_eq!(found, counts, "{mark}, {route}: {output}");
+        }
+    }
+
+    #[test]
     fn only_a_certain_bypass_overrides_an_ipsec_policy() {
         privileged!(Xfrm);
         let add = "ip xfrm policy add";
@@ -194,15 +199,21 @@ mod variants {
             format!("{add} dst 10.0.0.0/24 proto 6 dport 5432 dir out priority 9 tmpl proto esp");
         for (answer, bypass) in [
             ("no", "dst 10.0.0.11 dir out priority 8"),
-            ("yes", "dst 10.0.0.11 dir out priority 9"),
-            ("yes", "dst 10.0.0.11 dir out priority 10"),
-            ("yes", "dst 10.0.0.11 proto 6 dport 22 dir out"),
-            ("yes", "src 10.0.0.6 dst 10.0.0.11 dir out"),
-            ("yes", "dst 10.0.0.11 dev eth1 dir out"),
-            ("yes", "dst 10.0.0.11 dir out mark 2"),
-            ("yes", "src 10.0.0.11 dir in"),
+            ("unknown", "dst 10.0.0.11 dir out priority 9"),
+            ("refused", "dst 10.0.0.11 dir out priority 10"),
+            ("refused", "dst 10.0.0.11 proto 6 dport 22 dir out"),
+            ("refused", "src 10.0.0.6 dst 10.0.0.11 dir out"),
+            ("unknown", "dst 10.0.0.11 dev eth1 dir out"),
+            ("refused", "dst 10.0.0.11 dir out mark 2"),
+            ("refused", "src 10.0.0.11 dir in"),
         ] {
             expect(answer, FILE, &format!("{add} {bypass}; {protect}"), "");
+        }
+        expect("yes", FILE, &format!("{protect} level use"), "");
+        let from_vip = format!("snat.address = '10.0.0.9'\n{FILE}");
+        for (answer, source) in [("refused", "10.0.0.5"), ("unknown", "172.16.0.0/12")] {
+            let policy = protect.replace("dst", &format!("src {source} dst"));
+            expect(answer, &from_vip, &policy, "");
         }
         let marked = format!("{add} dst 10.0.0.11 dir out mark 2 tmpl proto esp; {LOAD_NFT}");
         expect("no", FILE, &marked, "");

@@ -1,5 +1,9 @@
 //! Tests the web page in a browser.
 
+mod changes;
+mod manual;
+mod states;
+
 use std::fmt::Write as _;
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -66,6 +70,7 @@ fn the_page_shows_a_new_leader_and_a_lost_agent() {
     browser.wait_until(WAIT_TIMEOUT, shows_no_answer).unwrap();
     let advice = browser.text("#advice").unwrap();
     assert!(advice.contains("has stopped, hangs, or"), "{advice}");
+    assert!(advice.contains("the kernel still forwards"), "{advice}");
     deployment.balancer.start_process().unwrap();
     let is_live = "document.getElementById('link').textContent === 'live'";
     browser.wait_until(WAIT_TIMEOUT, is_live).unwrap();
@@ -182,6 +187,11 @@ impl PageSite {
     }
 
     fn with_servers(servers: usize) -> Self {
+        Self::with_keys("", servers)
+    }
+
+    /// `top` has further top-level keys.
+    fn with_keys(top: &str, servers: usize) -> Self {
         let lab = Lab::new(&Spec::for_test(1)).unwrap();
         let at = |port| SocketAddr::from((address::node(1), port));
         let respond_maliciously = |mut stream: TcpStream| {
@@ -194,7 +204,7 @@ impl PageSite {
         ];
         let token_file = lab.run_directory().join("token");
         fs::write(&token_file, TOKEN).unwrap();
-        let toml = configuration(token_file.to_str().unwrap(), servers);
+        let toml = format!("{top}\n") + &configuration(token_file.to_str().unwrap(), servers);
         let mut balancer = Balancer::with_configuration(&lab, &toml).unwrap();
         balancer.start_process().unwrap();
         let should_be_down = |name: &str| name != "good";
@@ -234,6 +244,24 @@ impl PageSite {
 
     fn text(&mut self, selector: &str) -> String {
         self.browser.text(selector).unwrap()
+    }
+
+    #[track_caller]
+    fn wait_until(&mut self, expression: &str) {
+        self.browser.wait_until(WAIT_TIMEOUT, expression).unwrap();
+    }
+
+    /// Waits until the first element that matches the selector contains `text`.
+    #[track_caller]
+    fn wait_for_text(&mut self, selector: &str, text: &str) {
+        self.wait_until(&format!(
+            "document.querySelector({selector:?}).textContent.includes({text:?})"
+        ));
+    }
+
+    fn click(&mut self, selector: &str) {
+        let script = format!("document.querySelector({selector:?}).click()");
+        self.browser.evaluate(&script).unwrap();
     }
 
     fn number(&mut self, expression: &str) -> u64 {

@@ -101,7 +101,7 @@ impl Monitoring {
         command.arg(format!("--storage.tsdb.path={}", storage.display()));
         command.args(["--web.listen-address=127.0.0.1:9090", "--log.level=warn"]);
         let log = run_directory.join("prometheus.log");
-        let prometheus = lab.balancer().spawn(command, &log).unwrap();
+        let prometheus = lab.balancer().spawn_server(command, &log).unwrap();
         let monitoring = Self {
             _prometheus: prometheus,
             site,

@@ -5,6 +5,7 @@ use std::io::Read as _;
 use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
 
+use lb_tests::balancer::Status;
 use lb_tests::fake::ReportedRole;
 use lb_tests::http::Connection;
 use lb_tests::lab::{Namespace, Process, Spec, address, firewall};
@@ -194,6 +195,11 @@ fn start_container(site: &Site, debian: &Debian, name: &str) -> Process {
     container
 }
 
+fn count_proxied(debian: &Debian) -> u64 {
+    let status: Status = serde_json::from_str(&debian.run(&["lb", "status", "--json"])).unwrap();
+    status.proxied
+}
+
 fn expect_output(container: &Process, text: &str, debian: &Debian) {
     let has_printed = wait_until(WAIT_TIMEOUT, || container.output().contains(text));
     assert!(
@@ -205,9 +211,11 @@ fn expect_output(container: &Process, text: &str, debian: &Debian) {
 }
 
 #[test]
-fn the_drop_in_lets_the_units_reset_containers() {
+fn containers_use_the_proxy_until_the_drop_in_lets_the_units_reset_them() {
     privileged!();
-    let mut site = Site::start(|it| it.write_service = "drain_timeout = \"1s\"".to_owned());
+    let mut site = Site::start(|it| {
+        it.write_service = "drain_timeout = \"1s\"\nlocal_clients = \"connect\"".to_owned()
+    });
     let toml = fs::read_to_string(site.balancer.configuration()).unwrap();
     let debian = install(&mut site, &format!("cgroup = \"/system.slice\"\n{toml}"));
     assert!(check_host(&debian).contains(DROP_IN));
@@ -216,11 +224,9 @@ fn the_drop_in_lets_the_units_reset_containers() {
     assert!(debian.run(&["lb", "status"]).contains(DROP_IN));
     let container = start_container(&site, &debian, "first");
     let pause = ["lb", "pause", "kv-write", "--drain", "--", "true"];
-    let refused = debian.try_run(&pause);
-    assert!(
-        refused.stderr.ends_with(b"the command was not started\n"),
-        "{refused:?}"
-    );
+    assert_eq!(count_proxied(&debian), 1);
+    debian.run(&pause);
+    expect_output(&container, "ended", &debian);
 
     let drop_in = fs::read_to_string(debian.path(DROP_IN)).unwrap();
     for command in drop_in
@@ -229,7 +235,6 @@ fn the_drop_in_lets_the_units_reset_containers() {
     {
         debian.run(&["sh", "-c", command]);
     }
-    expect_output(&container, "ended", &debian);
     wait_for_service(&debian, "kv-write");
     for output in [debian.run(&["lb", "status"]), check_host(&debian)] {
         assert!(!output.contains(DROP_IN), "{output}");
@@ -239,6 +244,7 @@ fn the_drop_in_lets_the_units_reset_containers() {
         ("stopped", &["systemctl", "stop", "lb"]),
     ] {
         let container = start_container(&site, &debian, name);
+        assert_eq!(count_proxied(&debian), 0);
         debian.run(command);
         expect_output(&container, "ended", &debian);
     }

@@ -2,4 +2,5 @@
 
 mod application_host;
 mod install;
+mod restart_check;
 mod rpm;

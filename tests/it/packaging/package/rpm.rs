@@ -16,24 +16,31 @@ use crate::fixture::{Site, WAIT_TIMEOUT};
 use crate::packaging::debian::{Debian, debian_package, package_file};
 
 const CONFIGURATION: &str = "/etc/lb/lb.toml";
+/// The database of rpm does not know Debian's libc and systemd.
+pub const RPM: [&str; 4] = ["rpm", "--dbpath=/var/lib/rpm", "--force-debian", "--nodeps"];
 
 /// Returns the name of the RPM with this release number. `cargo xtask test package` also builds
 /// release 2, with another `lb.toml`.
-fn rpm_name(release: u32) -> String {
+pub fn rpm_name(release: u32) -> String {
     format!("lb-{}-{release}.{ARCH}.rpm", env!("CARGO_PKG_VERSION"))
 }
 
 /// Runs `rpm`, and checks that no script of the package has failed, which `rpm` only reports as a
 /// warning.
 fn rpm(debian: &Debian, arguments: &[&str]) {
-    // The database of rpm does not know Debian's libc and systemd.
-    let options = ["rpm", "--dbpath=/var/lib/rpm", "--force-debian", "--nodeps"];
-    let output = debian.try_run(&[&options, arguments].concat());
+    let output = debian.try_run(&[&RPM, arguments].concat());
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success() && !errors.contains("scriptlet"),
         "{output:?}"
     );
+}
+
+/// Installs the program `rpm`.
+pub fn install_rpm(debian: &Debian) {
+    package_file("rpm-mirror");
+    let install = "apt-get install -y --no-install-recommends /mnt/rpm-mirror/*.deb";
+    debian.run(&["sh", "-c", install]);
 }
 
 /// Runs a command on this machine with the path of a package, and returns its output.
@@ -61,9 +68,7 @@ fn an_upgrade_keeps_connections_and_the_configuration_and_a_removal_leaves_nothi
     let mut site = Site::start(|_| {});
     assert!(site.balancer.terminate().unwrap().success());
     let debian = Debian::boot(&site.lab);
-    package_file("rpm-mirror");
-    let install = "apt-get install -y --no-install-recommends /mnt/rpm-mirror/*.deb";
-    debian.run(&["sh", "-c", install]);
+    install_rpm(&debian);
     let before = debian.files();
     let property = |unit: &str, name: &str| {
         let value = debian.run(&["systemctl", "show", "--value", "--property", name, unit]);

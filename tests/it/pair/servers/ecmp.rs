@@ -148,7 +148,7 @@ fn start_bird(pair: &Pair, namespace: &Namespace, file: &str) -> Process {
     command.arg("-f").arg("-c").arg(example(EXAMPLE, file));
     command.arg("-s").arg(path(".ctl"));
     command.arg("-P").arg(path(".pid"));
-    namespace.spawn(command, &path("-bird.log")).unwrap()
+    namespace.spawn_server(command, &path("-bird.log")).unwrap()
 }
 
 /// Starts the example's script for balancer `number`.

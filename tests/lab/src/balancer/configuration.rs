@@ -77,7 +77,7 @@ pub struct Configuration {
     pub data_path: DataPath,
     /// The hook on these NICs, if the data path is the kernel.
     pub hook: Hook,
-    /// False leaves out the key `firewall`, which earlier releases do not know.
+    /// False sets `firewall = "bypass"`. True leaves out the key, so a release up to 0.7.0 bypasses it.
     pub obeys_firewall: bool,
     /// Address family of the VIP.
     pub family: Family,
@@ -173,8 +173,8 @@ impl Configuration {
             false => format!("interface = {interfaces:?}"),
         };
         let firewall_line = match obeys_firewall {
-            true => "firewall = \"obey\"",
-            false => "",
+            true => "",
+            false => "firewall = \"bypass\"",
         };
         let mut server_lines = String::new();
         for ServerEntry {

@@ -80,6 +80,9 @@ pub struct Service {
     pub name: String,
     /// `serving` or `no-target`.
     pub state: String,
+    /// The mode of new connections.
+    #[serde(default)]
+    pub mode: String,
     /// The servers that get new connections.
     pub targets: Vec<Target>,
     /// The queue, as soon as it can admit connections.

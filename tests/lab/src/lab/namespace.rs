@@ -113,6 +113,14 @@ impl Namespace {
             .with_context(|| format!("in the namespace {}", self.name))
     }
 
+    /// Same as [`spawn`](Self::spawn), for a process that must keep running. If it fails, each wait of
+    /// this thread panics with its log.
+    pub fn spawn_server(&self, command: Command, log: &Path) -> Result<Process> {
+        let process = self.spawn(command, log)?;
+        process.watch(&self.name)?;
+        Ok(process)
+    }
+
     /// Same as [`spawn`](Self::spawn), but keeps the pipes of `command`: only standard error goes
     /// to `log`. The caller must end the process.
     pub fn spawn_piped(&self, mut command: Command, log: &Path) -> Result<Child> {
@@ -143,6 +151,7 @@ impl Namespace {
     /// Kills all processes in this namespace with SIGKILL, and waits until they have exited. This
     /// includes processes with a changed environment, and those that the lab has not started.
     pub fn kill_all(&self) -> Result<()> {
+        crate::server_exits::ignore(&self.name);
         let namespaces = [identity(self.path())?];
         let result = wait_uninterrupted(KILL_TIMEOUT, || {
             let mut found = false;

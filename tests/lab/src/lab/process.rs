@@ -55,6 +55,12 @@ impl Process {
         })
     }
 
+    /// Makes the waits of this thread panic if the process fails.
+    pub(super) fn watch(&self, namespace: &str) -> Result<()> {
+        let pid = Pid::from_child(&self.child);
+        Ok(crate::server_exits::watch(pid, namespace, &self.log)?)
+    }
+
     /// Returns the process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()

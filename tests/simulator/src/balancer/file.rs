@@ -49,6 +49,12 @@ pub fn text(scenario: &Scenario, servers: &Servers, hosts: &[Host], edition: usi
     };
     let list = Vec::from_iter(hosts.iter().enumerate().map(server)).join(", ");
     let (system, [write, read]) = (scenario.system, Service::BOTH.map(listen));
+    let has_non_voter = scenario.has(Feature::NonVoter);
+    let name = if has_non_voter {
+        "rqlite"
+    } else {
+        system.word()
+    };
     let mut text = format!(
         r#"interface = "eth0"
         vips = "external"
@@ -56,10 +62,13 @@ pub fn text(scenario: &Scenario, servers: &Servers, hosts: &[Host], edition: usi
         write = {{ listen = "{write}", pool = "{POOL}", route = "leader" }}
         read = {{ listen = "{read}", pool = "{POOL}", route = "replicas-first", algorithm = "round-robin" }}
         [pool.{POOL}]
-        system = "{system}"
+        system = "{name}"
         server = [{list}]
         "#
     );
+    if has_non_voter {
+        text += "discover = false\n";
+    }
     if scenario.has(Feature::Login) {
         text += "sessions.login.user = 'lb'\n";
     }

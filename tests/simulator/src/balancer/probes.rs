@@ -173,7 +173,9 @@ impl Probes {
         if let Event::Checked { server, report, .. } = &mut message.0
             && let Some(probe) = self.probes.get_mut(server)
         {
-            probe.schedule.end((self.epoch + now).into());
+            probe
+                .schedule
+                .end((self.epoch + now).into(), report.outcome);
             probe.due = Some(probe.schedule.due().into_std() - self.epoch);
             // An agent that was frozen does not blame the server for a timeout.
             if report.outcome.is_timeout() && now > arrival + milliseconds(200) {
@@ -200,6 +202,7 @@ impl Probes {
             began,
             took,
             service: None,
+            only_service_port_fails: false,
         };
         let mut evidence = None;
         let report = match network

@@ -1,6 +1,7 @@
 //! The one case in which `lb` may serve worse than the plain balancer: a balancer has seen the server
 //! lose against another one, it has made the same claim ever since, and the last leader is silent, or
-//! has its data but neither leads nor follows it.
+//! has its data but neither leads nor follows it. With Patroni, that ends if all other servers run as
+//! replicas.
 
 use std::collections::BTreeMap;
 
@@ -126,13 +127,21 @@ impl Losers {
         host: Host,
     ) -> bool {
         let word = servers.word(host);
+        let leaves_lock = |&other: &Host| {
+            let answer = servers.word(other);
+            view.hears(servers, other)
+                && (answer.role, answer.identity, answer.scope)
+                    == (Role::Replica, word.identity, word.scope)
+        };
+        let mut others = view.pool.iter().filter(|&&other| other != host);
+        let holds_lock = word.system == System::Patroni && others.all(leaves_lock);
         self.defeats.get(&host).is_some_and(|defeat| {
             let has_changed = |&(_, since): &(Word, Time)| since > defeat.at;
             let stands = |led: &Word| {
                 let answer = servers.word(led.host);
                 !view.hears(servers, led.host)
                     || !view.pool.contains(&led.host)
-                    || !gives_way(&answer, led, &word)
+                    || !gives_way(&answer, led, &word) && !holds_lock
             };
             is_same_claim(&defeat.claim, &word)
                 && !self.answers.get(&(index, host)).is_some_and(has_changed)

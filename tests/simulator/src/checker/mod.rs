@@ -62,6 +62,8 @@ words! {
         CutWork = "CutWork",
         /// Idle readers stay with a leader or a lagging replica, although a good replica gets new ones.
         StrandedReader = "StrandedReader",
+        /// New readers reach a node that says that it has long lost its leader, although a leader answers.
+        CutOffReader = "CutOffReader",
         /// Unanswered requests pile up on a server.
         Overload = "Overload",
         /// A member leaves the pool only because it is down.
@@ -170,6 +172,7 @@ struct Record {
     writers: BTreeMap<Host, Time>,
     outages: [Timer; 2],
     ignored_leader: Timer,
+    cut_off_reader: Timer,
     bystander: Timer,
     deposed_for_peer: Timer,
     idle: Timer,
@@ -266,6 +269,7 @@ impl Checker {
             self.check_safety(subject);
             self.check_sessions(subject);
             self.check_service(subject);
+            self.check_cut_off_nodes(subject);
             self.check_second_pool(subject);
             self.check_vip(subject);
             if let Some((symptom, text)) = self.records[subject.index].conduct.check(subject) {

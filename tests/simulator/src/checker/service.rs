@@ -9,6 +9,9 @@ use super::{
 use crate::seconds;
 use crate::servers::{Host, Role, Servers, System};
 
+/// A node that has not heard a leader for this many seconds is cut off, however slow the heartbeats are.
+const CONTACT_SECONDS: u64 = 10;
+
 impl Checker {
     pub(super) fn check_service(&mut self, subject: Subject<'_>) {
         let Subject {
@@ -114,6 +117,23 @@ impl Checker {
                 || view.is_held(Service::Write, host);
             is_wrong && is_used && view.reaches(servers, host)
         })
+    }
+
+    pub(super) fn check_cut_off_nodes(&mut self, subject: Subject<'_>) {
+        let Subject { servers, view, .. } = subject;
+        let is_cut_off = |&host: &Host| {
+            view.hears(servers, host) && servers.word(host).last_contact >= Some(CONTACT_SECONDS)
+        };
+        let targets = view.targets(Service::Read);
+        let is_wrong = view.running_since.is_some()
+            && targets.iter().any(is_cut_off)
+            && view.serves(servers, Service::Write);
+        let timer = &mut self.records[subject.index].cut_off_reader;
+        if timer.expires(is_wrong, servers.now, PATIENCE) {
+            let cut_off = names(targets.iter().filter(|host| is_cut_off(host)));
+            let text = format!("sends reads to {cut_off}, which has long lost its leader");
+            self.fail(subject, Symptom::CutOffReader, &text);
+        }
     }
 
     pub(super) fn check_second_pool(&mut self, subject: Subject<'_>) {

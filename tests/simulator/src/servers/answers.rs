@@ -31,6 +31,10 @@ pub struct Word {
     pub term: u64,
     /// The leader to which it is connected.
     pub upstream: Option<Host>,
+    /// The seconds since it has heard a leader, if its page has them.
+    pub last_contact: Option<u64>,
+    /// True if it can be elected.
+    pub has_vote: bool,
     /// True if it is far behind its leader.
     pub is_lagging: bool,
     /// True if it accepts writes.
@@ -61,6 +65,8 @@ impl Word {
             role,
             term,
             upstream: Some(leader),
+            last_contact: None,
+            has_vote: true,
             is_lagging: false,
             is_writable: host == leader,
             is_donor: false,
@@ -144,6 +150,21 @@ impl Word {
         })
     }
 
+    fn rqlite(&self) -> Json {
+        let state = match self.role {
+            Role::Leader => "Leader",
+            Role::None if self.has_vote => "Candidate",
+            Role::Replica | Role::None => "Follower",
+        };
+        let last_contact = match self.last_contact.unwrap_or(0) {
+            0 => "52.3ms".to_owned(),
+            seconds @ ..60 => format!("{seconds}.1s"),
+            seconds => format!("{}m{}.1s", seconds / 60, seconds % 60),
+        };
+        let raft = json!({ "state": state, "term": self.term, "last_contact": last_contact });
+        json!({ "store": { "node_id": self.host.to_string(), "raft": raft } })
+    }
+
     fn etcd(&self) -> Json {
         let mut status = json!({
             "header": { "cluster_id": self.identity.to_string(), "member_id": self.host.to_string() },
@@ -190,6 +211,7 @@ impl Answers for Word {
         };
         match (self.system, path) {
             (System::RaftNode, "/primary" | "/replica") => (status, self.raft_node()),
+            (System::Raft, "/status") if self.last_contact.is_some() => (200, self.rqlite()),
             (System::Raft, "/primary" | "/replica") => (status, Json::Null),
             (System::Patroni, "/primary" | "/replica") => (status, self.patroni()),
             (System::Etcd, "/v3/maintenance/status") => (200, self.etcd()),

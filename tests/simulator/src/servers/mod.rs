@@ -142,6 +142,7 @@ pub(crate) struct Servers {
     pub(crate) has_follower_reads: bool,
     lacks_replica_path: bool,
     lacks_sentinels: bool,
+    has_status_page: bool,
 }
 
 impl Servers {
@@ -157,6 +158,7 @@ impl Servers {
             has_follower_reads: false,
             lacks_replica_path: false,
             lacks_sentinels: false,
+            has_status_page: false,
         };
         servers.wanted = servers.add_cluster(3);
         servers
@@ -168,6 +170,7 @@ impl Servers {
         servers.has_follower_reads = scenario.has(Feature::FollowerReads);
         servers.lacks_replica_path = scenario.has(Feature::OnlyPrimary);
         servers.lacks_sentinels = scenario.has(Feature::NoSentinels);
+        servers.has_status_page = scenario.has(Feature::NonVoter);
         servers
     }
 
@@ -234,6 +237,9 @@ impl Servers {
             role: node.role,
             term: node.term,
             upstream: node.upstream,
+            last_contact: (self.has_status_page)
+                .then(|| (self.now - node.last_confirmed).as_secs()),
+            has_vote: !node.is_outside,
             is_lagging: node.role == Role::Replica && self.now < node.lags_until,
             is_writable: node.role == Role::Leader || node.is_writable,
             is_donor: self.now < node.donor_until,

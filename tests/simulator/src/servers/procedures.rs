@@ -113,7 +113,7 @@ impl Servers {
         format!("n{old_leader} is stopped, and the writes belong on n{new_leader}")
     }
 
-    pub(super) fn add_copy(&mut self) -> Host {
+    pub(crate) fn add_copy(&mut self) -> Host {
         let host = self.add_host();
         self.nodes[host].is_outside = true;
         self.nodes[host].scope = self.cluster().scope;

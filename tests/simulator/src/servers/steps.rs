@@ -132,7 +132,7 @@ impl Servers {
                 node.busy_until = now + duration;
                 format!("n{host} is busy for {duration:?}")
             }
-            ServerStep::Isolate => {
+            ServerStep::Isolate | ServerStep::IsolateNonVoter => {
                 (node.is_isolated, node.returned) = (!node.is_isolated, now);
                 let verb = if node.is_isolated { "loses" } else { "regains" };
                 format!("n{host} {verb} the contact with its cluster")
@@ -217,6 +217,7 @@ impl Servers {
                 };
                 return (1..self.nodes.len()).find(is_free);
             }
+            ServerStep::IsolateNonVoter => return find(&|_, node| is_attached(node)),
             ServerStep::Detach => return find(&|_, node| is_working && is_attached(node)),
             ServerStep::SiteFailover => {
                 return find(&|_, node| node.is_backup && is_attached(node));

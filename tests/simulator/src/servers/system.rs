@@ -105,6 +105,7 @@ impl System {
             ServerStep::Diverge => matches!(self, Self::Patroni | Self::Galera),
             ServerStep::Upgrade => self.has_identity(),
             ServerStep::ToggleStore => matches!(self, Self::Patroni | Self::Redis),
+            ServerStep::IsolateNonVoter => self == Self::Raft,
             ServerStep::ResetSentinels => self == Self::Redis,
             _ => true,
         }

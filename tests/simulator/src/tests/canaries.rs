@@ -36,6 +36,10 @@ fn canary(symptom: Symptom) -> (Sabotage, &'static str) {
             Sabotage::KeepsConnections,
             "0 postgresql 1 1: 0 Lag 0 0 90000, 60000 LbClear 0 0 0",
         ),
+        Symptom::CutOffReader => (
+            Sabotage::StopsChecking,
+            "0 raft 1 1 non-voter: 0 IsolateNonVoter 0 0 0, 5000 LbClear 0 0 0",
+        ),
         Symptom::Overload => (
             Sabotage::RepeatsRequests,
             "0 patroni 1 1: 0 ToggleStore 0 0 0",

@@ -105,6 +105,9 @@ impl World<'_> {
             let site = self.servers.add_second_site(self.scenario.seed % 2 == 1);
             self.file.push(site);
         }
+        if self.scenario.has(Feature::NonVoter) {
+            self.file.push(self.servers.add_copy());
+        }
         self.pass(WARM_UP);
         for step in &self.scenario.steps {
             self.pass(step.delay);

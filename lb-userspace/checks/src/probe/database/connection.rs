@@ -71,6 +71,10 @@ impl Error {
     fn explain(self, protocol: Protocol, peer: &Peer) -> CheckResult {
         let quote = |text: &str| peer.escape(text.as_bytes(), MESSAGE_MAX);
         let rejected = |detail| (Outcome::LoginRejected, detail);
+        if matches!(self, Self::Cleartext) {
+            peer.was_denied_cleartext
+                .store(true, std::sync::atomic::Ordering::Relaxed);
+        }
         match self {
             Self::Wire(error) => error.explain(protocol),
             Self::Password(text) if peer.has_login() => rejected(format!(
@@ -106,8 +110,8 @@ impl Error {
             ),
             Self::Cleartext => rejected(
                 "password not sent (the server asks for it in plain text, without TLS); use \
-                 scram-sha-256 in pg_hba.conf, enable TLS on the server, or write a configuration \
-                 with allow_cleartext = true in `login`"
+                 scram-sha-256 in pg_hba.conf, enable TLS on the server, or set \
+                 allow_cleartext = true in `login` of the file"
                     .to_owned(),
             ),
             Self::Tls(error) => explain_error(&error),

@@ -67,7 +67,7 @@ pub async fn log_in(
         Some(Password(password)) => Ok(password.as_bytes()),
         None => Err(Error::Password("the server asks for a password".to_owned())),
     };
-    let (mut scram, mut is_exposed) = (None, false);
+    let mut scram = None;
     loop {
         if !request.is_empty() {
             wire.send(&request.split()).await;
@@ -92,13 +92,8 @@ pub async fn log_in(
             }
             (Message::AuthenticationCleartextPassword, None) => {
                 let password = password()?;
-                match account.login.allow_cleartext {
-                    Some(false) if !has_tls => return Err(Error::Cleartext),
-                    None if !has_tls => {
-                        is_exposed = true;
-                        account.peer.set_cleartext_warning(true);
-                    }
-                    _ => {}
+                if !has_tls && !account.login.allow_cleartext {
+                    return Err(Error::Cleartext);
                 }
                 frontend::password_message(password, &mut request)?;
             }
@@ -114,10 +109,7 @@ pub async fn log_in(
                     key: body.secret_key(),
                 });
             }
-            (Message::ReadyForQuery(_), None) => {
-                account.peer.set_cleartext_warning(is_exposed);
-                return Ok(wire);
-            }
+            (Message::ReadyForQuery(_), None) => return Ok(wire),
             (
                 Message::AuthenticationOk
                 | Message::ParameterStatus(_)

@@ -469,12 +469,9 @@ async fn the_service_port_has_to_accept_too() {
     );
     let closed_address = closed_port().await;
     let detail = format!("service port {}: connection refused", closed_address.port());
-    assert_is(
-        &run_check(closed_address, true).await,
-        Outcome::Refused,
-        "L4CON",
-        &detail,
-    );
+    let report = run_check(closed_address, true).await;
+    assert_is(&report, Outcome::Refused, "L4CON", &detail);
+    assert!(report.only_service_port_fails);
     assert_is(
         &run_check(closed_address, false).await,
         Outcome::Answered,
@@ -516,6 +513,7 @@ async fn the_service_port_is_always_probed_if_the_check_port_refuses() {
         assert_is(&report, Outcome::Refused, "L4CON", &detail);
         assert_eq!(report.service, Some(Outcome::Connected));
         pool.servers[0].address = closed_service_address;
+        assert!(!check(&pool).await.only_service_port_fails);
         let report = check(&pool).await;
         assert_is(&report, Outcome::Refused, "L4CON", "connection refused");
         assert_eq!(report.service, Some(Outcome::Refused));

@@ -51,6 +51,7 @@ async fn silent_servers_do_not_delay_checks_of_others() {
             fast: INTERVAL,
             queue: INTERVAL,
             down: INTERVAL,
+            space_failures: false,
         };
         let offset = number as f64 / (SILENT_SERVERS + 2) as f64;
         let name = match address {

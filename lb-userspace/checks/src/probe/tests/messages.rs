@@ -76,3 +76,21 @@ async fn an_answer_without_a_role_is_described_by_the_checked_values() {
         assert!(report.detail.ends_with(shown), "{report:?}");
     }
 }
+
+#[tokio::test]
+async fn a_refused_request_and_a_compressed_body_are_explained() {
+    const PAGES: &[Page] = &[
+        ("GET /health ", "400 Bad Request", "", "Invalid SNI\n"),
+        ("GET /primary ", "200 OK", "Content-Encoding: gzip\r\n", "x"),
+    ];
+    let address = pages(PAGES, AfterAnswer::Close).await;
+    let report = check_path(address).await;
+    assert_eq!(
+        report.detail,
+        "400 Bad Request at /health (\"Invalid SNI\")"
+    );
+    // The status is enough for this role.
+    let report = check_role(address).await;
+    assert!(report.outcome.passed(), "{report:?}");
+    assert!(report.detail.contains("compressed with gzip"), "{report:?}");
+}

@@ -47,6 +47,25 @@ async fn a_candidate_of_consul_is_the_last_resort_and_deposes_no_leader() {
 }
 
 #[test]
+fn a_follower_without_contact_to_a_leader_is_the_last_resort() {
+    let recent = ["0s", "850µs", "52.3ms", "999ms", "1.5s", "9.999999s"];
+    let long_ago = ["never", "10s", "12.3s", "1m0.5s", "26h3m2s"];
+    for (system, key) in [("consul", "Stats"), ("nomad", "stats"), ("rqlite", "store")] {
+        for (times, expected) in [
+            (&recent[..], Outcome::Answered),
+            (&long_ago, Outcome::LastResort),
+        ] {
+            for time in times {
+                let page =
+                    json!({ key: { "raft": { "state": "Follower", "last_contact": time } } });
+                let outcome = outcome_of(&format!("system = '{system}'"), page);
+                assert_eq!(outcome, expected, "{system}: {time}");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_loopback_address_of_etcd_is_only_used_if_there_is_no_other() {
     let discover = pool_of("etcd", "192.0.2.1:2379".parse().unwrap())
         .discover
@@ -128,6 +147,25 @@ fn a_paused_patroni_is_in_maintenance() {
     ] {
         let report = report_of("system = 'patroni'", answer);
         assert_eq!(report.role.unwrap().is_in_maintenance, is_in_maintenance);
+    }
+}
+
+#[test]
+fn a_patroni_that_refuses_reads_can_still_run_as_a_replica() {
+    for (role, state, expected) in [
+        ("replica", "running", true),
+        ("replica", "starting", false),
+        ("primary", "running", false),
+    ] {
+        let report = report_of(
+            "system = 'patroni'",
+            json!({ "role": role, "state": state }),
+        );
+        assert_eq!(
+            report.role.unwrap().runs_as_replica,
+            expected,
+            "{role}, {state}"
+        );
     }
 }
 

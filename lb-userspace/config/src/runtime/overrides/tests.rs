@@ -154,6 +154,25 @@ fn clear_restores_the_settings_of_the_file() {
 }
 
 #[test]
+fn the_weight_of_the_file_removes_the_override_of_the_weight() {
+    assert!(overrides_with([weight("n2", 5), weight("n2", 3)]).is_empty());
+    let maint = state("n2", AdminState::Maint);
+    let overrides = overrides_with([maint, weight("n2", 5), weight("n2", 3)]);
+    assert_eq!(describe(&overrides), ["kv/n2: maint"]);
+    // An added server has no weight in the file.
+    let mut overrides = overrides_with([add("n3", "db.example:80")]);
+    let before = overrides.clone();
+    let file = overrides.add_host_names(&file());
+    let addresses = ResolvedAddresses::default().update(&["10.0.0.13:80".parse().unwrap()].into());
+    let host = file.pools["kv"].host_servers[0].host.clone();
+    let file = file.resolve_hosts(&[(host, addresses)].into());
+    overrides
+        .apply_change(&file, weight("n3", 2), clock())
+        .unwrap();
+    assert_eq!(overrides, before);
+}
+
+#[test]
 fn invalid_overrides_are_rejected() {
     let error_of = |before: &[Change], change: Change| {
         let mut overrides = overrides_with(before.iter().cloned());

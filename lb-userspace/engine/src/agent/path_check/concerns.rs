@@ -45,6 +45,7 @@ impl Agent {
                 ports.end(),
                 self.describe_effect(&unreached.pools)
             ),
+            manual: "guides/path-check.md#repair-a-broken-path".to_owned(),
         });
         concerns.collect()
     }
@@ -66,6 +67,7 @@ impl Agent {
                 list(&names)
             ),
             mend: "New connections take the kernel path as soon as they have.".to_owned(),
+            manual: "reference/path-probes.md#the-probes".to_owned(),
         })
     }
 
@@ -82,8 +84,8 @@ impl Agent {
             }
         }
         if has_exposed_service {
-            return "Clients of such a server time out: the proxy only steps in with \
-                    `firewall = \"obey\"`, and without `interface` and `proxy_fallback = false`."
+            return "Clients of such a server time out: the proxy does not step in with \
+                    `interface`, `firewall = \"bypass\"` or `proxy_fallback = false`."
                 .to_owned();
         }
         let effect = if proxied.is_empty() {

@@ -211,6 +211,7 @@ impl Agent {
     pub(super) fn is_kept_in_proxy(&self, service: &Service) -> bool {
         let mut members = self.pools[&service.pool].members.iter();
         self.present_mode(service) == Mode::Proxy
+            && self.config.may_take_proxy(service)
             && members.any(|member| {
                 member.phase.is_up() && self.distrusts_path(service, member.server.address)
             })
@@ -233,7 +234,7 @@ impl Agent {
             return Vec::new();
         };
         // The rule or the NIC already has its message, and no client takes this path.
-        if config.may_take_proxy(service) && self.host_needs_proxy(service, server) {
+        if self.host_needs_proxy(service, server) || self.refuses_plain_text(service, server) {
             return Vec::new();
         }
         let mut sources = config.snat.addresses.clone();
@@ -280,6 +281,7 @@ impl Agent {
             if let Some(entry) = paths.get_mut(path) {
                 entry.evidence = old.evidence;
                 if entry.next_hop != old.next_hop {
+                    entry.evidence.restart_waits(now);
                     entry.evidence.probe_soon();
                 }
                 continue;
@@ -402,7 +404,14 @@ impl Agent {
             return;
         };
         let result = check.interpret(path, result);
-        let Some(entry) = check.update(path, |evidence| evidence.record(now, result)) else {
+        let is_arriving = check.arriving_addresses.contains_key(&path.source);
+        let record = |evidence: &mut Evidence| {
+            if is_arriving {
+                evidence.restart_waits(now);
+            }
+            evidence.record(now, result);
+        };
+        let Some(entry) = check.update(path, record) else {
             return;
         };
         let (new, is_broken) = (entry.evidence.verdict, entry.evidence.is_broken());

@@ -34,12 +34,6 @@ fn connected(grade: Grade) -> PeerStatus {
     };
     PeerStatus {
         report: Some(report),
-        ..older_release()
-    }
-}
-
-fn older_release() -> PeerStatus {
-    PeerStatus {
         connected: true,
         ..PeerStatus::new([10, 0, 0, 9].into())
     }
@@ -58,7 +52,7 @@ fn status(grade: Grade, peers: &[PeerStatus]) -> Status {
         "pool": "kv", "state": "serving", "targets": [],
     });
     Status {
-        services: vec![serde_json::from_value(service).unwrap()],
+        services: vec![lb_api::sample::service(service)],
         peers: peers.to_vec(),
         standing: Some(Standing {
             fitness: fitness(grade),
@@ -140,13 +134,10 @@ fn without_reports_a_balancer_only_yields_if_its_own_network_may_have_failed() {
     };
     assert!(is_ready(&status(Grade::NoServer, &[off()])));
     assert!(is_ready(&isolated(&[off(), connected(Grade::NoServer)])));
-    assert!(is_ready(&status(Grade::NoTarget, &[older_release()])));
-    for peer in [off(), older_release()] {
-        let status = isolated(&[peer]);
-        assert!(!is_ready(&status));
-        assert!(is_ready(&paused(status.clone())));
-        assert!(is_ready(&with(status, |own| own.is_refused = true)));
-    }
+    let status = isolated(&[off()]);
+    assert!(!is_ready(&status));
+    assert!(is_ready(&paused(status.clone())));
+    assert!(is_ready(&with(status, |own| own.is_refused = true)));
 }
 
 #[test]

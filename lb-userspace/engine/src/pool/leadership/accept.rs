@@ -106,7 +106,6 @@ impl Pool {
         (record.leader, record.cluster, record.term) = (Some(name.clone()), winner.cluster, term);
         // The operator's choice counts as older than the leader of each peer.
         (record.since_unix_ms, record.leads_with_source) = (Some(0), has_source);
-        record.restarts = record.restarts.saturating_add(1);
         self.leadership.last_led = None;
         let mut actions = Vec::new();
         self.update_leader(now, None, &mut actions);

@@ -56,6 +56,8 @@ impl Pool {
             }
         }
         self.members[index].has_restarted = false;
+        // A Raft service need not report an identity, so no later answer might correct the stored one.
+        let keeps_cluster = !(self.is_raft() && has_passed);
         let word = self.word_mut(index);
         if has_sources {
             word.promotion = word.promotion.after(report.role, may_have_restarted);
@@ -67,7 +69,7 @@ impl Pool {
             return;
         }
         let old = word.claim.clone();
-        let cluster = answer.identity.cluster.or(old.cluster.clone());
+        let cluster = (answer.identity.cluster).or(old.cluster.clone().filter(|_| keeps_cluster));
         // A replica that was promoted in the Sentinels' epoch is no leftover from an older one.
         let keeps_term =
             cluster == old.cluster && (report.role == old.role || has_sentinels && !has_restarted);
@@ -197,13 +199,6 @@ impl Pool {
         }
         record.leads_with_source |= ruling.is_paired;
         let term = ruling.verdicts[index].term;
-        let had_lost = before.servers.get(name).is_some_and(|word| {
-            word.defeat()
-                .is_some_and(|defeat| defeat.claim.covers(&claim))
-        });
-        if had_lost || term < record.term || is_new_cluster && record.cluster.is_some() {
-            record.restarts = record.restarts.saturating_add(1);
-        }
         (record.leader, record.cluster, record.term) = (Some(name.clone()), claim.cluster, term);
         if let Some(vote) = ruling
             .vote
@@ -234,7 +229,7 @@ impl Pool {
             .is_none_or(|identity| identity.cluster.is_none() && identity.cluster_name.is_none())
             && (record.cluster.is_some() || words.any(|word| word.claim.cluster.is_some()))
         {
-            record.forget();
+            record = Record::default();
         }
         self.record = record;
         self.align_record(pool);
@@ -293,7 +288,7 @@ impl Pool {
 
     /// Forgets all that the servers do not report now.
     pub(crate) fn forget(&mut self) {
-        self.record.forget();
+        self.record = Record::default();
         self.leadership.peers.clear();
         self.discovery.set_list(None);
         (0..self.members.len())

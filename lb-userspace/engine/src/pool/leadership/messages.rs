@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use lb_config::{AdminState, Evidence, Origin, Sentinel};
 
+use super::peers::Hearsay;
 use crate::event::Role;
 use crate::pool::Pool;
 use crate::pool::member::Member;
@@ -381,21 +382,11 @@ impl Pool {
             .iter()
             .enumerate()
             .filter_map(|(index, member)| {
-                // A leader that has just been replaced may not make its claim any more.
-                let is_checked = |leader: &Member| {
-                    member
-                        .answer
-                        .as_ref()
-                        .zip(leader.answer.as_ref())
-                        .is_some_and(|(own, new)| own.since > new.since || own.asked >= new.since)
-                };
                 let is_problem = match member.verdict.reason {
                     Reason::Outvoted(..)
                     | Reason::Lost(_)
                     | Reason::Beside(_)
-                    | Reason::Uninvited => {
-                        member.present_role().is_some() && leader.is_none_or(is_checked)
-                    }
+                    | Reason::Uninvited => member.present_role().is_some() && self.insists(member),
                     Reason::Waits(Wait::Check) | Reason::Follows(_)
                         if has_failed_claim(member) && leader.is_none() =>
                     {
@@ -417,6 +408,26 @@ impl Pool {
         );
         let problems = Vec::from_iter(problems.chain(self.sentinel_problem()));
         (!problems.is_empty()).then(|| problems.join("; "))
+    }
+
+    /// Returns true if a server has made its claim after the news that refuses it. A leader that has
+    /// just been replaced may have stepped down since its last check.
+    fn insists(&self, member: &Member) -> bool {
+        let state = &self.leadership;
+        let since = |index: usize| Some(self.members.get(index)?.answer.as_ref()?.since);
+        let news = match member.verdict.reason {
+            _ if state.selected.is_some() => state.selected.and_then(since),
+            Reason::Outvoted(_, Witness::Server(witness)) => since(witness),
+            Reason::Outvoted(_, Witness::Sentinels) => state.vote.as_ref().map(|vote| vote.since),
+            Reason::Outvoted(_, Witness::Peer(peer)) => {
+                state.peers.get(&peer).and_then(Hearsay::leader_since)
+            }
+            _ => None,
+        };
+        let own = member.answer.as_ref();
+        // Before the first checks are done, a repeated answer causes no decision.
+        state.first_checks_done
+            && own.is_some_and(|own| Some(own.since) > news || Some(own.asked) >= news)
     }
 
     /// Returns a message if `role.term` has found nothing in the answers of the leader.

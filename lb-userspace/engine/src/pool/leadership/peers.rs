@@ -10,11 +10,11 @@ use lb_config::Origin;
 use crate::action::Action;
 use crate::event::Role;
 use crate::pool::Pool;
-use crate::record::{Claim, Defeat, Standing, Testimony, release_0_3};
+use crate::record::{Claim, Standing, Testimony};
 use crate::verdict::answer::{Age, Answer};
 use crate::verdict::case::{self, Voice};
 use crate::verdict::parts::Company;
-use crate::verdict::{Leader, Reason, STEADY_TIME};
+use crate::verdict::{Reason, STEADY_TIME};
 
 /// The last testimony of a connected peer.
 #[derive(Clone, Debug)]
@@ -26,6 +26,11 @@ pub(super) struct Hearsay {
 }
 
 impl Hearsay {
+    /// Returns when the peer has first named its leader.
+    pub(super) fn leader_since(&self) -> Option<Instant> {
+        self.answer.as_ref().map(|answer| answer.since)
+    }
+
     /// Returns true if the peer has only just named a leader in another cluster than the working one.
     /// An agent that returns needs a moment to notice that its cluster is gone.
     pub(super) fn may_be_late(&self, pool: &Pool, now: Instant) -> bool {
@@ -128,8 +133,7 @@ impl Pool {
     /// DNS. The other servers of the peer then mean nothing here.
     pub(crate) fn shares_names_with(&self, peer: IpAddr) -> bool {
         self.leadership.peers.get(&peer).is_some_and(|hearsay| {
-            let named = hearsay.testimony.named.as_ref();
-            hearsay.has_same_file && named.is_none_or(|named| *named == self.named_addresses())
+            hearsay.has_same_file && hearsay.testimony.named == self.named_addresses()
         })
     }
 
@@ -148,45 +152,27 @@ impl Pool {
         Testimony {
             leader: self.record.newest_claim().filter(|_| vouches),
             leader_since_unix_ms: self.record.since_unix_ms,
-            standings: Some(
-                words
-                    .map(|word| (word.claim.address, word.standing.clone()))
-                    .collect(),
-            ),
-            named: Some(self.named_addresses()),
+            cluster: self.record.cluster.clone(),
+            standings: words
+                .map(|word| (word.claim.address, word.standing.clone()))
+                .collect(),
+            named: self.named_addresses(),
             discovered: discovered.map(|member| (&member.server).into()).collect(),
-            older: self.testimony_for_0_3(),
         }
     }
 
-    /// Stores the testimony of `peer`, which has this `leader`.
+    /// Stores the testimony of `peer`.
     pub(crate) fn hear(
         &mut self,
         now: Instant,
         (peer, has_same_file): (IpAddr, bool),
-        (theirs, leader): (&Testimony, Option<&Leader>),
+        theirs: &Testimony,
     ) -> Vec<Action> {
         // The peer may not have the file with the pinned name yet.
-        if !self.allows(theirs.older.cluster.as_ref()) {
+        if !self.allows(theirs.cluster.as_ref()) {
             return self.lose_peer(now, peer);
         }
-        let (mut testimony, mut actions) = (theirs.clone(), Vec::new());
-        let has_same_leader = self.leader().map(|(own, term)| (own.server.address, term))
-            == leader.map(|leader| (leader.address, leader.term));
-        if has_same_leader && self.is_working() && theirs.older.cluster == self.record.cluster {
-            self.record.restarts = self.record.restarts.max(theirs.older.restarts);
-        }
-        if theirs.standings.is_none() {
-            testimony.leader = leader.map(|leader| Claim {
-                address: leader.address,
-                cluster: theirs.older.cluster.clone(),
-                role: Role::Leader,
-                term: leader.term,
-            });
-            // That release cannot yield to an older leader.
-            testimony.leader_since_unix_ms = Some(0);
-            self.hear_0_3(now, &testimony);
-        }
+        let (testimony, mut actions) = (theirs.clone(), Vec::new());
         // The peer's last check of that leader is not older than this.
         if theirs.leader.is_some() && theirs.leader == self.record.newest_claim() {
             let led = now.checked_sub(self.settings.report_lifetime);
@@ -214,7 +200,7 @@ impl Pool {
                 answer,
             },
         );
-        if !is_same || theirs.standings.is_none() {
+        if !is_same {
             self.merge_standings(now);
             self.update_leader(now, None, &mut actions);
         }
@@ -224,11 +210,7 @@ impl Pool {
     /// Takes over the defeats that the peers have seen begin or end.
     pub(in crate::pool) fn merge_standings(&mut self, now: Instant) {
         let peers = std::mem::take(&mut self.leadership.peers);
-        for (address, theirs) in peers
-            .values()
-            .flat_map(|peer| &peer.testimony.standings)
-            .flatten()
-        {
+        for (address, theirs) in peers.values().flat_map(|peer| &peer.testimony.standings) {
             if let Some(index) = self.index_at(*address)
                 && !self.has_newer_defeat(index, theirs)
                 && self.word_mut(index).standing.merge(theirs)
@@ -269,85 +251,5 @@ impl Pool {
         self.leadership.peers.remove(&peer);
         self.update_leader(now, None, &mut actions);
         actions
-    }
-
-    fn testimony_for_0_3(&self) -> release_0_3::Testimony {
-        let record = &self.record;
-        let witness = record.newest_claim().and_then(|newest| {
-            Some(release_0_3::Witness {
-                address: newest.address,
-                term: newest.term?,
-                sentinels: 1,
-            })
-        });
-        let answering = (0..self.members.len()).filter(|&index| {
-            self.members[index].has_passed() && (self.is_working() || !self.has_roles())
-        });
-        let refused = answering
-            .filter_map(|index| Some((&self.members[index].verdict.reason, self.word(index)?)));
-        let strangers = refused
-            .clone()
-            .filter(|(reason, _)| **reason == Reason::Foreign);
-        let deposed =
-            refused.filter(|(_, word)| word.defeat().is_some_and(|defeat| defeat.is_replaced));
-        release_0_3::Testimony {
-            cluster: record.cluster.clone(),
-            restarts: record.restarts,
-            witness: witness.filter(|_| self.sentinel().is_none()),
-            announcement: witness.filter(|_| record.primary_name.is_some()),
-            strangers: strangers
-                .filter_map(|(_, word)| word.claim.cluster.clone())
-                .collect(),
-            deposed: deposed.map(|(_, word)| word.claim.address).collect(),
-        }
-    }
-
-    /// Records the defeats that follow from the testimony of release 0.3.0.
-    fn hear_0_3(&mut self, now: Instant, Testimony { older, leader, .. }: &Testimony) {
-        if older.restarts < self.record.restarts {
-            return;
-        }
-        // If the witness answers here, its own answer decides.
-        let is_silent = |address| {
-            self.index_at(address).is_none_or(|index| {
-                self.members[index].answer.is_none() && !self.members[index].is_unchecked()
-            })
-        };
-        let witness = older
-            .witness
-            .or(older.announcement)
-            .filter(|witness| is_silent(witness.address));
-        for index in 0..self.members.len() {
-            let Some(word) = self
-                .word(index)
-                .filter(|word| word.claim.cluster == older.cluster && word.defeat().is_none())
-            else {
-                continue;
-            };
-            let claim = &word.claim;
-            let newer = witness.filter(|witness| {
-                claim.role == Role::Leader
-                    && witness.address != claim.address
-                    && Some(witness.term) > claim.term
-            });
-            let winner = match newer {
-                Some(witness) => Claim {
-                    address: witness.address,
-                    term: Some(witness.term),
-                    ..claim.clone()
-                },
-                // A pool without roles has no leader, and no server has the port 0.
-                None if older.deposed.contains(&claim.address) && claim.role != Role::Replica => {
-                    leader.clone().unwrap_or(Claim {
-                        address: SocketAddr::new(claim.address.ip(), 0),
-                        ..claim.clone()
-                    })
-                }
-                None => continue,
-            };
-            let defeat = Defeat::new(claim.clone(), winner, true);
-            self.word_mut(index).standing.lose(defeat);
-            (self.leadership.changed_at, self.leadership.told_at) = (now, Some(now));
-        }
     }
 }

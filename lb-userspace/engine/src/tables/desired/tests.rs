@@ -22,6 +22,7 @@ fn service_spec(port: u16, route: Route, reachable: &[u8], usable: &[u8]) -> Ser
     let reachable = reachable.iter().map(|&number| ServerSpec {
         server: server(number),
         next_hop: next_hop(),
+        mode: Mode::Nat,
         weight: 1,
         max_connections: None,
         usable: usable.contains(&number),

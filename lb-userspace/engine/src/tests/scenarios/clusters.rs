@@ -464,15 +464,13 @@ fn the_newer_term_of_a_backup_server_counts_if_most_servers_follow_it() {
 }
 
 #[test]
-fn a_record_and_a_testimony_with_a_stand_in_still_parse() {
-    let record = r#"{"kv": {"leader": "n1", "term": 5, "is_stand_in": true, "servers": {}}}"#;
+fn a_record_with_fields_that_no_longer_exist_still_parses() {
+    let record =
+        r#"{"kv": {"leader": "n1", "term": 5, "is_stand_in": true, "restarts": 2, "servers": {}}}"#;
     assert_eq!(
         parse_records(record.as_bytes()).unwrap()["kv"].term,
         Some(5)
     );
-    let text = r#"{"is_stand_in": true, "has_majority": false, "leader_since_unix_ms": 7}"#;
-    let testimony: crate::record::Testimony = serde_json::from_str(text).unwrap();
-    assert_eq!(testimony.leader_since_unix_ms, Some(7));
 }
 
 #[test]

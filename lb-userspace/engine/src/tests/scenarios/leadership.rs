@@ -235,6 +235,20 @@ fn an_unknown_leader_id_leads_to_checks_of_servers_without_an_id() {
 }
 
 #[test]
+fn a_former_leader_is_only_blamed_for_a_claim_after_the_new_term() {
+    for (response, is_blamed) in [(Replica(Some(6)), false), (Leader(Some(5)), true)] {
+        let mut test_agent = TestAgent::with_leader(write_and_read());
+        test_agent.now += INTERVAL;
+        let actions = test_agent.check(2, ReplicaOf(3, 6));
+        assert_eq!((test_agent.writer(), problems(&actions)), (None, vec![]));
+        test_agent.now += INTERVAL;
+        test_agent.check(1, response);
+        let problem = test_agent.problem().unwrap_or_default();
+        assert_eq!(problem.contains("stop it"), is_blamed, "{problem}");
+    }
+}
+
+#[test]
 fn an_older_term_is_never_accepted_again_and_is_reported() {
     let mut test_agent = TestAgent::with_leader(write_and_read());
     let actions = test_agent.check(2, Leader(Some(6)));

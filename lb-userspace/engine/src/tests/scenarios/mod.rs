@@ -11,6 +11,7 @@ mod hosts;
 mod invariants;
 mod leaderless_time;
 mod leadership;
+mod lease;
 mod logins;
 mod open_connections;
 mod path_check;

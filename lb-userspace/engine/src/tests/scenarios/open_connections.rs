@@ -95,6 +95,16 @@ fn a_successor_ends_the_wait_for_a_silent_leader() {
 }
 
 #[test]
+fn on_down_keep_leaves_writers_on_a_silent_leader_until_it_has_a_successor() {
+    let mut config = config_with(Lock);
+    config.services.get_mut("write").unwrap().on_down = Some(ConnectionAction::Keep);
+    let mut test = TestAgent::with_leader(config);
+    let id = test.id(WRITE, 1);
+    assert_eq!(test.second_of_reset(WRITE, 1, UNREACHABLE), None);
+    assert!(reset_targets(&test.check(2, Leader(Some(6)))).contains(&id));
+}
+
+#[test]
 fn quiet_readers_leave_a_lagging_replica_without_a_login_and_the_status_names_the_row() {
     let mut test = start(Lock);
     let id = test.id(READ, 2);
@@ -342,5 +352,64 @@ fn only_idle_sessions_leave_early_and_only_a_replica_over_its_limit() {
     ] {
         let closed = states.map(|state| start_with_login().second_of_close(2, fault, state));
         assert_eq!(closed, seconds);
+    }
+}
+
+#[test]
+fn a_rebalance_moves_the_readers_of_a_promoted_replica_and_only_trusts_silence_without_a_database()
+{
+    const SOURCE: &str = "10.0.0.5:7";
+    let changed = |mut test: TestAgent, change: fn(&mut Config)| {
+        let mut config = test.agent.config().clone();
+        change(&mut config);
+        test.configure(config);
+        test
+    };
+    let without_system: fn(&mut Config) =
+        |config| config.services.get_mut("read").unwrap().quiet_time = QuietTime::Off;
+    let without_login: fn(&mut Config) = |config| {
+        let kv = config.pools.get_mut("kv").unwrap();
+        kv.check = pool().check;
+        kv.check.interval = Duration::from_mins(5);
+    };
+    let cases = [
+        (start(Election), [true, true]),
+        (changed(start(Evidence::Raft), without_system), [true, true]),
+        (changed(start(Lock), without_system), [false, false]),
+        (start_with_login(), [true, false]),
+        (changed(start_with_login(), without_login), [false, false]),
+    ];
+    for (index, (mut test, expected)) in cases.into_iter().enumerate() {
+        let id = test.id(READ, 2);
+        test.handle(with_lag(checked(test.now, 1, Replica(Some(6))), Some(0)));
+        test.suffer(2, plain(Leader(Some(6))), 25);
+        let mut open = vec![0; 10];
+        open[id.0 as usize] = 4;
+        let steps = test.agent.plan_rebalance(test.now, &"read".into(), &open);
+        let step = steps.unwrap().into_iter().find(|step| step.target == id);
+        let step = step.unwrap();
+        assert_eq!(step.counts.to_close, 4, "case {index}");
+
+        let now = test.now + Duration::from_secs(4);
+        let closes = |state, silence| {
+            step.rule.as_ref().is_some_and(|rule| {
+                let answer = rule.question.as_ref().map(|_| SessionAnswer {
+                    list: Some(SessionList::new(now, [(SOURCE, state)], 1).into()),
+                    ..SessionAnswer::default()
+                });
+                rule.permits(now, answer.as_ref(), [SOURCE.parse().unwrap(); 2], silence)
+            })
+        };
+        let quiet = Silence::after_answer(Duration::from_millis(60));
+        let closed = [SessionState::Idle, SessionState::Unknown].map(|it| closes(it, quiet));
+        assert_eq!(closed, expected, "case {index}");
+        let is_answered = false;
+        assert!(!closes(
+            SessionState::Unknown,
+            Silence {
+                is_answered,
+                ..quiet
+            }
+        ));
     }
 }

@@ -28,7 +28,7 @@ fn source() -> IpAddr {
 
 fn with_fallback() -> Config {
     Config {
-        firewall: Some(Firewall::Obey),
+        firewall: Firewall::Obey,
         has_default_interfaces: true,
         ..write_and_read()
     }
@@ -217,15 +217,50 @@ fn a_broken_path_works_again_after_30_seconds_of_answers() {
     let mut network = Network::new(with_fallback());
     network.run(seconds(4), without(1));
     network.run(seconds(30), all_answer);
-    network.run(seconds(6), without(1));
+    network.run(seconds(11), without(1));
     network.run(seconds(30), all_answer);
     assert_eq!(network.proxied(), [WRITE]);
-    network.run(seconds(12), all_answer);
+    network.run(seconds(15), all_answer);
     assert_eq!(
         (network.proxied(), network.notices()),
         (vec![], vec![true, false])
     );
     assert_eq!(reset_targets(&network.actions), []);
+}
+
+#[test]
+fn probes_without_an_answer_become_rare_even_if_clients_fail() {
+    for result in [ProbeResult::Inconclusive, LOST, LOST_BESIDE_CLIENT] {
+        let mut network = Network::new(write_and_read());
+        let mut probes_in = |time| {
+            network.probed.clear();
+            for _ in 0..time / 5 {
+                network.fail_client(WRITE, 1);
+                network.run(seconds(5), |_| result);
+            }
+            network.probed.iter().filter(|&&number| number == 1).count()
+        };
+        probes_in(100);
+        let series = if result == LOST_BESIDE_CLIENT { 2 } else { 1 };
+        assert_eq!(probes_in(125), 2 * series, "{result:?}");
+    }
+}
+
+#[test]
+fn after_a_long_time_without_answers_a_change_takes_a_minute_longer_at_most() {
+    let mut network = Network::new(with_fallback());
+    network.run(seconds(200), |_| ProbeResult::Inconclusive);
+    network.run(seconds(65), without(1));
+    assert_eq!(network.proxied(), [WRITE]);
+    network.run(seconds(200), without(1));
+    network.run(seconds(95), all_answer);
+    assert_eq!(network.proxied(), [0; 0]);
+
+    // An answer has brought the short waits back.
+    network.run(seconds(1), all_answer);
+    network.fail_client(WRITE, 1);
+    network.run(seconds(5), without(1));
+    assert_eq!(network.proxied(), [WRITE]);
 }
 
 #[test]
@@ -336,13 +371,8 @@ fn what_cannot_be_probed_is_not_broken() {
         },
         |config| {
             config.peers = Some(lb_config::Peers {
-                balancers: vec![[10, 0, 1, 1].into(), [10, 0, 1, 2].into()],
-                key_file: lb_config::FileReference {
-                    path: "/key".into(),
-                    offset: 0,
-                },
-                active: lb_config::ActiveBalancers::default(),
                 delivery: lb_config::Delivery::Direct,
+                ..pair()
             });
         },
     ];

@@ -3,40 +3,40 @@
 use std::sync::Arc;
 
 use lb_api::Urgency;
-use lb_config::{Firewall, Mode};
+use lb_config::{Access, Firewall, Mode};
 
 use super::*;
 use crate::host_rules::{
     AttachedNic, Chain, Effect, End, Hook, HostRules, Ranges, Rule, RuleKind, Table, Test,
 };
 
-fn with_fallback() -> Config {
+pub(super) fn with_fallback() -> Config {
     Config {
-        firewall: Some(Firewall::Obey),
+        firewall: Firewall::Obey,
         has_default_interfaces: true,
         ..write_and_read()
     }
 }
 
-fn detour(number: u8) -> Event {
+pub(super) fn detour(number: u8) -> Event {
     Event::Detoured {
         server: server_address(number).ip(),
         why: "a tunnel".to_owned(),
     }
 }
 
-fn is_proxied(agent: &Agent, port: u16) -> bool {
+pub(super) fn is_proxied(agent: &Agent, port: u16) -> bool {
     agent.installed().services[&vip(port)].settings.is_proxied
 }
 
-fn reload(test: &mut TestAgent, config: Config) -> Vec<Action> {
+pub(super) fn reload(test: &mut TestAgent, config: Config) -> Vec<Action> {
     test.handle(Event::Configured {
         config: Box::new(config),
     })
 }
 
 /// Returns a table with one rule for outgoing packets.
-fn table(kind: RuleKind, test: Test) -> Table {
+pub(super) fn table(kind: RuleKind, test: Test) -> Table {
     let chain = Chain {
         hook: Some(Hook::Output),
         rules: vec![Rule {
@@ -51,10 +51,10 @@ fn table(kind: RuleKind, test: Test) -> Table {
     }
 }
 
-fn set_rules(test: &mut TestAgent, firewall: Table, ipsec: Table) -> Vec<Action> {
+pub(super) fn set_rules(test: &mut TestAgent, firewall: Table, ipsec: Table) -> Vec<Action> {
     let nic = |name: &str| AttachedNic {
         name: name.to_owned(),
-        networks: [].into(),
+        addresses: [].into(),
     };
     let rules = Arc::new(HostRules {
         ipsec,
@@ -70,17 +70,8 @@ fn set_rules(test: &mut TestAgent, firewall: Table, ipsec: Table) -> Vec<Action>
 
 #[test]
 fn only_a_rule_that_applies_selects_the_proxy_and_a_pair_is_warned() {
-    let peers = lb_config::Peers {
-        balancers: vec![[10, 0, 1, 1].into(), [10, 0, 1, 2].into()],
-        key_file: lb_config::FileReference {
-            path: "/key".into(),
-            offset: 0,
-        },
-        active: lb_config::ActiveBalancers::default(),
-        delivery: lb_config::Delivery::default(),
-    };
     let leaves_by = |nic: &str| Test::Nic(End::Destination, vec![nic.to_owned()]);
-    for (peers, urgency) in [(None, Urgency::Note), (Some(peers), Urgency::Soon)] {
+    for (peers, urgency) in [(None, Urgency::Note), (Some(pair()), Urgency::Soon)] {
         let mut test = TestAgent::with_leader(Config {
             peers,
             ..with_fallback()
@@ -126,6 +117,164 @@ fn a_doubt_about_ipsec_selects_the_proxy_but_resets_nothing() {
     let actions = set_rules(&mut test, table(RuleKind::Mark, Test::Unknown), policy);
     assert!(is_proxied(&test.agent, WRITE));
     assert_eq!(reset_targets(&actions), []);
+}
+
+fn with_interface() -> Config {
+    Config {
+        interfaces: vec!["inner".to_owned()],
+        has_default_interfaces: false,
+        ..with_fallback()
+    }
+}
+
+fn without_fallback() -> Config {
+    let mut config = with_interface();
+    for service in config.services.values_mut() {
+        service.proxy_fallback = Some(false);
+        service.queue_timeout = DRAIN;
+    }
+    config
+}
+
+pub(super) fn to_network(network: impl Into<ipnet::IpNet>) -> Test {
+    Test::Address(End::Destination, Ranges::of_network(network.into()))
+}
+
+#[test]
+fn a_list_of_interfaces_allows_the_proxy_only_for_rules_that_protect_data() {
+    let mut test = TestAgent::with_leader(with_interface());
+    let (in_kernel, leader) = (test.id(WRITE, 1), to_network(server_address(1).ip()));
+    set_rules(
+        &mut test,
+        table(RuleKind::Snat, leader.clone()),
+        Table::default(),
+    );
+    assert!(!is_proxied(&test.agent, WRITE));
+
+    let actions = set_rules(&mut test, Table::default(), table(RuleKind::Ipsec, leader));
+    assert_eq!(reset_targets(&actions), [in_kernel]);
+    assert!(is_proxied(&test.agent, WRITE) && !is_proxied(&test.agent, READ));
+    let (next, _) = Agent::new(with_interface(), test.agent.installed().clone(), test.now);
+    assert!(is_proxied(&next, WRITE) && next.installed().single_target(vip(WRITE)).is_some());
+
+    set_rules(&mut test, Table::default(), Table::default());
+    assert!(!is_proxied(&test.agent, WRITE));
+    assert_eq!(test.writer(), Some(1));
+}
+
+#[test]
+fn without_the_proxy_only_a_policy_that_certainly_applies_refuses_connections() {
+    let mut test = TestAgent::with_leader(without_fallback());
+    let (in_kernel, leader) = (test.id(WRITE, 1), to_network(server_address(1).ip()));
+    let has_queue = |test: &TestAgent| test.agent.installed().services[&vip(WRITE)].settings.queue;
+    let forwarded = Ranges::of_network("192.0.2.0/24".parse().unwrap());
+    for policy in [
+        table(RuleKind::Ipsec, Test::Unknown),
+        table(RuleKind::Ipsec, Test::Address(End::Source, forwarded)),
+        table(RuleKind::OptionalIpsec, leader.clone()),
+        table(RuleKind::Ipsec, to_network(server_address(2).ip())),
+    ] {
+        let actions = set_rules(&mut test, Table::default(), policy);
+        assert!(!reset_targets(&actions).contains(&in_kernel));
+        assert!(test.writer() == Some(1) && has_queue(&test));
+    }
+
+    let actions = set_rules(&mut test, Table::default(), table(RuleKind::Ipsec, leader));
+    assert_eq!(reset_targets(&actions), [in_kernel]);
+    assert!(test.writer().is_none() && !has_queue(&test));
+    let concern = test.agent.path_concerns().pop().unwrap();
+    assert!(concern.what.starts_with("write refuses"), "{concern:?}");
+
+    set_rules(&mut test, Table::default(), Table::default());
+    assert!(test.writer() == Some(1) && has_queue(&test));
+}
+
+#[test]
+fn a_policy_also_ends_the_kernel_connections_of_a_service_that_now_has_the_mode_proxy() {
+    let mut test = TestAgent::with_leader(without_fallback());
+    let in_kernel = test.id(WRITE, 1);
+    let mut config = without_fallback();
+    config.services.get_mut("write").unwrap().mode = lb_config::Mode::Proxy;
+    assert_eq!(reset_targets(&test.configure(config)), []);
+    for number in [2, 1] {
+        let policy = table(RuleKind::Ipsec, to_network(server_address(number).ip()));
+        let actions = set_rules(&mut test, Table::default(), policy);
+        assert_eq!(reset_targets(&actions).contains(&in_kernel), number == 1);
+    }
+}
+
+#[test]
+fn without_the_proxy_a_policy_for_some_clients_denies_only_them() {
+    let [allowed, covered, inner] = ["10.0.0.0/8", "10.8.0.0/16", "10.8.1.0/24"]
+        .map(|network| network.parse::<ipnet::IpNet>().unwrap());
+    let mut config = without_fallback();
+    config.services.retain(|_, it| it.listen == vip(WRITE));
+    for service in config.services.values_mut() {
+        service.rules.prefixes = [(allowed, Access::Allow), (inner, Access::Allow)].into();
+    }
+    let mut test = TestAgent::with_leader(config);
+    set_rules(
+        &mut test,
+        Table::default(),
+        table(RuleKind::Ipsec, to_network(covered)),
+    );
+    let rules = test.agent.installed().rules.iter();
+    assert_eq!(
+        Vec::from_iter(rules.map(|(&(_, prefix), &access)| (prefix, access))),
+        [(allowed, Access::Allow), (covered, Access::Deny)]
+    );
+    assert_eq!(test.writer(), Some(1));
+}
+
+#[test]
+fn a_doubtful_mark_selects_the_proxy_only_if_it_changes_the_route_to_a_used_server() {
+    let marking = |bits| {
+        let mut marking = table(RuleKind::Mark, Test::Unknown);
+        marking.chains.get_mut("out").unwrap().rules[0].effect = Effect::Mark(bits);
+        marking
+    };
+    for config in [with_fallback(), with_interface()] {
+        let mut test = TestAgent::with_leader(config);
+        for (bits, routed, expected) in [
+            (1, &[][..], [false, false]),
+            (1, &[1], [true, false]),
+            (0x4000, &[1, 0x80000], [false, false]),
+            (u32::MAX, &[0x80000], [true, false]),
+            (u32::MAX, &[], [false, false]),
+        ] {
+            let mut actions = set_rules(&mut test, marking(bits), Table::default());
+            actions.extend(test.handle(Event::MarksRouted {
+                server: server_address(1).ip(),
+                marks: routed.iter().copied().collect(),
+            }));
+            assert_eq!(reset_targets(&actions), []);
+            let found = [WRITE, READ].map(|port| is_proxied(&test.agent, port));
+            assert_eq!(found, expected, "{bits:#x}, {routed:?}");
+        }
+    }
+}
+
+#[test]
+fn a_firewall_that_is_not_read_may_set_each_routed_mark() {
+    let mut test = TestAgent::with_leader(with_fallback());
+    test.handle(Event::MarksRouted {
+        server: server_address(1).ip(),
+        marks: [1].into(),
+    });
+    assert!(
+        is_proxied(&test.agent, WRITE),
+        "the first read has not ended"
+    );
+    for failures in [vec![], vec!["`nft` is not installed".to_owned()]] {
+        let is_unread = !failures.is_empty();
+        let rules = Arc::new(HostRules {
+            failures,
+            is_loaded: true,
+            ..HostRules::default()
+        });
+        test.handle(Event::HostRules { rules });
+        assert_eq!(is_proxied(&test.agent, WRITE), is_unread);
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What balancers of this release and of 0.3.0 learn from each other about a cluster.
+//! What balancers learn from each other about a cluster.
 
 use serde_json::{Value as Json, json};
 
@@ -13,10 +13,7 @@ impl TestAgent {
     fn hear(&mut self, testimony: &Json) {
         let testimony: Testimony = serde_json::from_value(testimony.clone()).unwrap();
         let peer = ([10, 0, 0, 2].into(), true);
-        drop(
-            self.agent
-                .hear(self.now, &"kv".into(), peer, (&testimony, None)),
-        );
+        drop(self.agent.hear(self.now, &"kv".into(), peer, &testimony));
         drop(self.agent.handle_all(self.now, []));
     }
 }
@@ -57,20 +54,6 @@ fn an_old_defeat_of_a_peer_does_not_return_after_its_end() {
 }
 
 #[test]
-fn the_witness_of_release_0_3_refuses_an_old_leader_until_an_operator_accepts_it() {
-    let mut test = behind_partition();
-    let older = json!({
-        "cluster": null, "restarts": 0, "witness": { "address": server_address(2), "term": 6 },
-        "announcement": null, "strangers": [], "deposed": [], "discovered": [],
-    });
-    test.hear(&older);
-    assert_eq!(test.writer(), None);
-    accept(&mut test, 1).unwrap();
-    test.hear(&older);
-    assert_eq!(test.writer(), Some(1));
-}
-
-#[test]
 fn an_agent_that_was_frozen_names_no_leader_before_its_next_check() {
     let mut test = after_failover();
     assert!(test.testimony()["leader"].is_object());
@@ -80,13 +63,19 @@ fn an_agent_that_was_frozen_names_no_leader_before_its_next_check() {
     assert!(test.testimony()["leader"].is_object());
 }
 
+/// A peer of the last release reads and writes these fields.
 #[test]
-fn release_0_3_finds_its_fields() {
+fn the_fields_of_a_testimony_keep_their_names() {
     let testimony = after_failover().testimony();
-    assert_eq!(testimony["witness"]["address"], json!(server_address(2)));
-    assert_eq!(
-        (&testimony["witness"]["term"], &testimony["restarts"]),
-        (&json!(6), &json!(0))
-    );
-    assert_eq!(testimony["deposed"], json!([server_address(1)]));
+    for field in [
+        "leader",
+        "leader_since_unix_ms",
+        "cluster",
+        "standings",
+        "named",
+        "discovered",
+    ] {
+        assert!(testimony.get(field).is_some(), "{field}");
+    }
+    assert_eq!(testimony["standings"][0][0], json!(server_address(1)));
 }

@@ -1,6 +1,7 @@
 //! `on_change = "move"`: readers leave a server that no longer suits their service.
 
 use super::*;
+use crate::durations::CATCH_UP_TIME;
 
 const GRACE: Duration = Duration::from_secs(20);
 const SECOND: Duration = Duration::from_secs(1);
@@ -166,7 +167,29 @@ fn spikes_of_lag_move_nothing() {
     for _ in 0..3 {
         assert_eq!(test.run([LEADER, CURRENT, LAGGING], GRACE - SECOND), []);
         assert_eq!(test.agent.draining(test.now), []);
-        assert_eq!(test.run([LEADER, CURRENT, CURRENT], SECOND), []);
+        assert_eq!(test.run([LEADER, CURRENT, CURRENT], CATCH_UP_TIME), []);
+    }
+}
+
+#[test]
+fn readers_leave_the_only_replica_if_it_lags_in_waves() {
+    let (lagging, current) = ([LEADER, LAGGING, LAGGING], [LEADER, LAGGING, CURRENT]);
+    for recovery in [2 * SECOND, CATCH_UP_TIME - SECOND] {
+        let mut test = start(Route::ReplicasFirst, |read| {
+            read.on_change = ConnectionAction::MoveIdle
+        });
+        let id = test.id(READ, 3);
+        let mut moves_after = |cluster, time| {
+            assert_eq!(test.run(cluster, time), []);
+            let moving = test.agent.status(test.now).moving;
+            moving.iter().any(|target| target.id == id.0)
+        };
+        assert!(!moves_after(lagging, 17 * SECOND));
+        assert!(!moves_after(current, recovery));
+        assert!(!moves_after(lagging, 2 * SECOND), "a recovery is no lag");
+        assert!(moves_after(lagging, 2 * SECOND));
+        assert!(!moves_after(current, CATCH_UP_TIME));
+        assert!(!moves_after(lagging, 17 * SECOND));
     }
 }
 

@@ -110,3 +110,56 @@ fn replicas_forward_writes_if_no_election_brings_a_leader() {
     assert_eq!(reset_targets(&test.check(2, Leader(Some(6)))), []);
     assert_eq!(test.writer(), Some(2));
 }
+
+/// Returns an agent whose writers have stayed on n1 after a transfer of the lead to n2.
+fn after_a_transfer(on_down: Option<ConnectionAction>) -> TestAgent {
+    let mut test = TestAgent::with_leader(config(&[Service {
+        on_down,
+        ..service("write", WRITE, Route::LeaderFirst)
+    }]));
+    assert_eq!(transfer(&mut test, 1, 2, 6), []);
+    test
+}
+
+/// Returns the targets that are reset.
+fn transfer(test: &mut TestAgent, from: u8, to: u8, term: u64) -> Vec<TargetId> {
+    test.now += INTERVAL;
+    let mut actions = test.check(from, Replica(Some(term)));
+    actions.extend(test.check(to, Leader(Some(term))));
+    assert_eq!(test.writer(), Some(to));
+    test.now += INTERVAL;
+    reset_targets(&actions)
+}
+
+#[test]
+fn writers_leave_a_former_leader_when_its_successor_fails() {
+    let mut test = after_a_transfer(None);
+    let [n1, n2] = [1, 2].map(|number| test.id(WRITE, number));
+    assert_eq!(reset_targets(&test.check(2, Refused)), []);
+    assert_eq!(reset_targets(&test.fail(2, Refused)), [n1, n2]);
+    assert_eq!(test.writer(), None);
+    // The failure does not count against the connections of a later leader.
+    test.check(3, Leader(Some(7)));
+    assert_eq!(transfer(&mut test, 3, 1, 8), []);
+
+    for is_replaced_first in [false, true] {
+        let mut test = after_a_transfer(None);
+        let elect = |test: &mut TestAgent| test.check(3, Leader(Some(7)));
+        let fail = |test: &mut TestAgent| test.fail(2, Timeout);
+        let mut steps = [fail, elect];
+        steps.rotate_left(is_replaced_first.into());
+        let resets = steps.map(|step| reset_targets(&step(&mut test)));
+        assert_eq!(resets, [vec![], vec![n1, n2]], "{is_replaced_first}");
+    }
+}
+
+#[test]
+fn writers_stay_on_a_former_leader_while_no_leader_fails() {
+    let mut test = after_a_transfer(None);
+    let [n1, n2] = [1, 2].map(|number| test.id(WRITE, number));
+    assert_eq!(transfer(&mut test, 2, 3, 7), []);
+    assert_eq!(reset_targets(&test.fail(2, Refused)), [n2]);
+
+    let mut test = after_a_transfer(Some(ConnectionAction::Keep));
+    assert!(!reset_targets(&test.fail(2, Refused)).contains(&n1));
+}

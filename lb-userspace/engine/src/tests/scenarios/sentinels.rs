@@ -427,3 +427,91 @@ fn a_primary_of_sentinels_that_returns_with_a_rejected_login_gets_no_writes() {
     test.reject(1, crate::Outcome::LoginRejected);
     assert_eq!(test.writer(), None);
 }
+
+/// Returns an agent without check results. Only the Sentinels have named n3.
+fn with_unnamed_server() -> TestAgent {
+    let mut config = redis();
+    let pool = config.pools.get_mut("kv").unwrap();
+    pool.role.as_mut().unwrap().evidence = lb_config::Evidence::Claim;
+    pool.servers[2].origin = lb_config::Origin::Discovered;
+    TestAgent::new(config)
+}
+
+impl TestAgent {
+    /// Lets n1 lead, and n2 follow `source` or be away. The Sentinels on the `carriers` name n3, which
+    /// claims to lead. Returns the writer afterwards.
+    fn vote_for_n3(&mut self, epoch: u64, source: Option<u8>, carriers: &[u8]) -> Option<u8> {
+        for number in 1..=3 {
+            self.handle(match carriers.contains(&number) {
+                true => sentinel_event(number, 3, epoch),
+                false => watched(number, WatchReport::NoSentinel),
+            });
+        }
+        let response = source.map_or(Refused, |_| Replica(None));
+        self.answer(2, response, |report| {
+            if let Some(role) = &mut report.role {
+                role.leader = source.map(|number| format!("n{number}"));
+            }
+        });
+        self.check_later(3, Leader(None));
+        self.check_later(1, Leader(None));
+        self.writer()
+    }
+}
+
+/// The Sentinels know n1 by a private address, at which the balancer finds n3.
+#[test]
+fn an_unrelated_server_at_the_address_of_the_sentinels_gets_no_writes() {
+    let worlds: [(_, &[u8]); 3] = [(Some(1), &[1, 2]), (None, &[1]), (Some(1), &[1, 2, 3])];
+    for (source, carriers) in worlds {
+        let mut test = with_unnamed_server();
+        let (start, second) = (test.now, Duration::from_secs(1));
+        while test.now < start + 20 * second {
+            let writer = test.vote_for_n3(0, source, carriers);
+            let may_wait = writer.is_none() && test.now < start + 4 * second;
+            assert!(writer == Some(1) || may_wait, "{writer:?}, {carriers:?}");
+        }
+        test.fail(1, Refused);
+        test.check_later(3, Leader(None));
+        assert_eq!(test.writer(), None);
+    }
+}
+
+#[test]
+fn a_failover_to_an_unnamed_server_needs_a_follower_or_a_message_on_that_server() {
+    let proofs: [(_, &[u8]); 2] = [(Some(3), &[1, 2]), (None, &[1, 3])];
+    for (source, carriers) in proofs {
+        let mut test = with_unnamed_server();
+        for (number, response) in [(1, Leader(None)), (2, Replica(None)), (3, Refused)] {
+            test.handle(sentinel_event(number, 1, 5));
+            test.check_later(number, response);
+        }
+        for _ in 0..3 {
+            assert_eq!(test.vote_for_n3(6, Some(1), &[1, 2]), Some(1));
+        }
+        assert_eq!(test.vote_for_n3(6, source, carriers), Some(3));
+    }
+}
+
+#[test]
+fn an_address_of_the_sentinels_is_not_down_before_it_has_answered() {
+    let states = |test: &TestAgent| {
+        let status = test.agent.status(test.now);
+        Vec::from_iter(status.pools[0].servers.iter().map(|server| server.state))
+    };
+    for failure in [Timeout, Refused] {
+        let mut test = with_unnamed_server();
+        for (number, response) in [(1, Leader(None)), (2, Replica(None))] {
+            test.handle(sentinel_event(number, 3, 5));
+            test.check_later(number, response);
+        }
+        let is_about_server = |it: &Action| matches!(it, Action::Notice(Notice::Server { .. }));
+        assert!(!test.fail(3, failure).iter().any(is_about_server));
+        assert_eq!(states(&test), [ServerState::Up; 2]);
+        assert!(test.problem().unwrap().contains("has never answered"));
+
+        test.check_later(3, Leader(None));
+        test.fail(3, failure);
+        assert_eq!(states(&test)[2], ServerState::Down);
+    }
+}

@@ -159,6 +159,26 @@ fn a_lock_ends_no_defeat_in_maintenance_mode() {
     }
 }
 
+/// n1 is restored. n2 fails its checks, because it lags, or because it starts as the old primary.
+#[test]
+fn a_lock_ends_a_defeat_beside_a_lagging_replica_but_not_beside_a_server_that_starts() {
+    for (runs_as_replica, writer) in [(true, Some(1)), (false, None)] {
+        let config = clusters::config_with(lb_config::Evidence::Lock);
+        let mut test_agent = TestAgent::with_leader(config);
+        test_agent.fail(1, Refused);
+        test_agent.check(2, Leader(Some(6)));
+        let end = test_agent.now + Duration::from_secs(10);
+        while test_agent.now < end {
+            test_agent.answer(2, NoRole(Some(6)), |report| {
+                report.role.as_mut().unwrap().runs_as_replica = runs_as_replica;
+            });
+            test_agent.check(3, Replica(Some(6)));
+            test_agent.check(1, Leader(Some(5)));
+        }
+        assert_eq!(test_agent.writer(), writer);
+    }
+}
+
 #[test]
 fn lb_accept_ends_the_exception() {
     let mut test_agent = after_two_failovers();

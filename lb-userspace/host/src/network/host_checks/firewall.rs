@@ -42,14 +42,8 @@ pub(super) struct Ruleset {
     pub tables: Arc<Vec<Table>>,
     /// Why some rules cannot be read.
     pub failures: Vec<String>,
-    filters_input: bool,
     /// The `tables`, by the command that has printed them.
     by_command: BTreeMap<String, Vec<Table>>,
-}
-
-/// Returns true if a rule or a policy of the host can drop or reject an incoming connection.
-pub(super) fn filters_input() -> bool {
-    Ruleset::read().filters_input
 }
 
 /// The sources of a [`Ruleset`].
@@ -150,9 +144,8 @@ impl<H: Host> Reader<'_, H> {
     }
 
     fn add(&mut self, command: &str, mut tables: Vec<Table>) {
-        self.ruleset.filters_input |= tables.iter().any(Table::filters_input);
         tables.iter_mut().for_each(Table::retain_changes);
-        // A bridge can block clients, but its other rules are about frames.
+        // The rules of a bridge are about frames.
         tables.retain(|table| !table.chains.is_empty() && !table.name.starts_with("bridge "));
         self.ruleset.by_command.insert(command.to_owned(), tables);
     }

@@ -31,7 +31,11 @@ const PRIORITY: usize = 152;
 const DIRECTION: usize = 160;
 const ACTION: usize = 161;
 const ATTRIBUTES: usize = 168;
+/// The size of `xfrm_user_tmpl`, and the offset of its field `optional`.
+const TEMPLATE_LENGTH: usize = 64;
+const TEMPLATE_OPTIONAL: usize = 50;
 
+#[derive(Clone)]
 struct Policy {
     hook: Hook,
     /// The lowest number wins.
@@ -46,8 +50,16 @@ struct Policy {
 /// The process lacks `CAP_NET_ADMIN`, or cannot open a socket.
 pub(super) fn read_policies() -> io::Result<Table> {
     let mut policies = netlink::list(XFRM, XFRM_MSG_GETPOLICY, &[], parse)?;
-    // With the same priority, the kernel's choice depends on their age, so a bypass does not count.
-    policies.sort_by_key(|policy| (policy.priority, policy.rule.effect == Effect::Accept));
+    // With the same priority, the kernel's choice depends on their age. So a bypass possibly comes
+    // before the other policies, and certainly after them.
+    let is_bypass = |policy: &Policy| policy.rule.effect == Effect::Accept;
+    policies.sort_by_key(is_bypass);
+    let mut possible = Vec::from_iter(policies.iter().filter(|it| is_bypass(it)).cloned());
+    for policy in &mut possible {
+        policy.rule.conditions.push(Test::Unknown.into());
+    }
+    policies.splice(..0, possible);
+    policies.sort_by_key(|policy| policy.priority);
     let mut table = Table::default();
     for Policy { hook, rule, .. } in policies {
         let chain = table.chains.entry(format!("{hook:?}")).or_default();
@@ -80,10 +92,17 @@ fn parse(policy: &[u8]) -> Option<Policy> {
     let is_sub_policy =
         attribute(XFRMA_POLICY_TYPE).and_then(<[u8]>::first) == Some(&XFRM_POLICY_TYPE_SUB);
     let is_bypass = policy[ACTION] != XFRM_POLICY_BLOCK && attribute(XFRMA_TMPL).is_none();
-    let has_further_condition = u32_at(policy, IFINDEX)? != 0 || attribute(XFRMA_SEC_CTX).is_some();
-    if is_bypass && (is_sub_policy || has_further_condition) {
+    if is_bypass && is_sub_policy {
         return None;
     }
+    if u32_at(policy, IFINDEX)? != 0 || attribute(XFRMA_SEC_CTX).is_some() {
+        tests.push(Test::Unknown);
+    }
+    let mut templates = attribute(XFRMA_TMPL)
+        .unwrap_or_default()
+        .chunks_exact(TEMPLATE_LENGTH);
+    let is_required = policy[ACTION] == XFRM_POLICY_BLOCK
+        || templates.any(|template| template[TEMPLATE_OPTIONAL] == 0);
     Some(Policy {
         hook,
         priority: if is_sub_policy {
@@ -95,7 +114,8 @@ fn parse(policy: &[u8]) -> Option<Policy> {
             conditions: tests.into_iter().map(Condition::from).collect(),
             effect: match is_bypass {
                 true => Effect::Accept,
-                false => Effect::Change(RuleKind::Ipsec),
+                false if is_required => Effect::Change(RuleKind::Ipsec),
+                false => Effect::Change(RuleKind::OptionalIpsec),
             },
         },
     })

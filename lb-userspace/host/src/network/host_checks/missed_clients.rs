@@ -119,8 +119,9 @@ impl MissedClients {
                 mend: describe_fix(
                     nic,
                     &settings.interfaces,
-                    settings.firewall == Some(Firewall::Obey),
+                    settings.firewall == Firewall::Obey,
                 ),
+                manual: "guides/network.md#interfaces".to_owned(),
             };
             warn!("{} {}", concern.what, concern.mend);
             (Instant::now(), concern)
@@ -169,7 +170,7 @@ pub fn describe_fix(nic: &Nic, interfaces: &[String], obeys_firewall: bool) -> S
     let interfaces = [interfaces, std::slice::from_ref(name)].concat();
     let firewall = match obeys_firewall {
         true => "",
-        false => " and `firewall = \"obey\"`",
+        false => ", remove `firewall = \"bypass\"`",
     };
     format!("Set `interface = {interfaces:?}`{firewall}, and restart lb.")
 }

@@ -66,6 +66,7 @@ fn concern(settings: &Settings, other: &str, network: &IpNet) -> Concern {
              net.ipv4.conf.{sysctl_name}.arp_ignore=1`, so that {other} does not answer ARP \
              requests for the VIPs."
         ),
+        manual: "guides/network.md#interfaces".to_owned(),
     }
 }
 

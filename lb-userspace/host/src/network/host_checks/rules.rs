@@ -11,20 +11,24 @@ use lb_api::Concern;
 use lb_config::{Config, Firewall, Mode};
 use lb_engine::Event;
 use lb_engine::host_rules::{
-    AttachedNic, Finding, HostRules, ServiceFindings, Side, Table, describe_findings,
+    AttachedNic, Finding, HostRules, ServiceFindings, Side, Table, Treatment, describe_findings,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::firewall::Ruleset;
-use super::{CHECK_INTERVAL, FIREWALL_PAUSE_FACTOR, ipsec};
+use super::{CHECK_INTERVAL, ipsec};
 use crate::network::default_interfaces;
-use crate::network::next_hops::route_to_client;
+use crate::network::next_hops::{route_to_client, routed_marks};
 use crate::network::nics::{Coverage, NicUpdates, Nics};
 
 /// Plain text can leave the host for this long after a new policy.
 const IPSEC_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The pause after a read of the firewall is this many times as long as the read took. This limits the
+/// CPU time, because there may be thousands of rules.
+const FIREWALL_PAUSE_FACTOR: u32 = 200;
 
 /// The longest pause between two reads of the firewall, as after a program that has hung.
 const FIREWALL_PAUSE_MAX: Duration = Duration::from_secs(600);
@@ -41,7 +45,7 @@ pub fn watch_rules(config: &Config, nics: NicUpdates, events: mpsc::Sender<Event
         });
         return drop(events.try_send(Event::HostRules { rules }));
     }
-    let is_bypassed = config.firewall == Some(Firewall::Bypass);
+    let is_bypassed = config.firewall == Firewall::Bypass;
     let (sender, mut firewall) = watch::channel(is_bypassed.then(Ruleset::default));
     if !is_bypassed {
         // A program that hangs must not delay the policies.
@@ -108,7 +112,7 @@ fn combine(
         )),
     }
     // Without rules, a new address need not cause an event.
-    if !rules.firewall.is_empty() {
+    if !rules.is_empty() {
         rules.nics = attached_nics(nics, interfaces);
     }
     rules
@@ -119,8 +123,8 @@ fn attached_nics(nics: &Nics, interfaces: &[String]) -> BTreeMap<u32, AttachedNi
     for (&index, nic) in &nics.0 {
         if nics.coverage(index, interfaces) != Coverage::None {
             let name = nic.name.clone();
-            let networks = nic.addresses.iter().map(IpNet::trunc).collect();
-            attached.insert(index, AttachedNic { name, networks });
+            let addresses = nic.addresses.iter().copied().collect();
+            attached.insert(index, AttachedNic { name, addresses });
         }
     }
     attached
@@ -137,13 +141,14 @@ pub async fn predict_rule_concerns(config: &Config, nics: &Nics) -> Vec<Concern>
     if nics.named(&config.interfaces).next().is_none() {
         return Vec::new();
     }
-    let firewall = (config.firewall != Some(Firewall::Bypass)).then(Ruleset::read);
+    let firewall = (config.firewall != Firewall::Bypass).then(Ruleset::read);
     let rules = combine(
         &ipsec::read_policies(),
         firewall.as_ref(),
         nics,
         &config.interfaces,
     );
+    let is_incomplete = !rules.failures.is_empty();
     let mut services = Vec::new();
     for service in config
         .services
@@ -154,15 +159,17 @@ pub async fn predict_rule_concerns(config: &Config, nics: &Nics) -> Vec<Concern>
         let pool = config
             .pools
             .get(&service.pool)
-            .filter(|_| !rules.is_empty());
+            .filter(|_| !rules.is_empty() || is_incomplete);
         for server in pool.into_iter().flat_map(|pool| &pool.servers) {
             let server = service.server_address(server.address);
             if let Some(side) = predict_side(server, &config, nics).await {
-                findings.extend(rules.find(side));
+                let (mut found, marks) = (rules.find(side), routed_marks(server.ip()).await);
+                HostRules::add_mark_route(&mut found, &marks, is_incomplete);
+                findings.extend(found);
             }
         }
-        let is_proxied =
-            config.may_take_proxy(service) && findings.iter().any(Finding::moves_service);
+        let moves = |it: &Finding| it.treatment(&config, service) == Treatment::ProxyService;
+        let is_proxied = findings.iter().any(moves);
         // The proxy is only worth a warning if it costs the replication.
         if !is_proxied || config.peers.is_some() {
             services.push(ServiceFindings {

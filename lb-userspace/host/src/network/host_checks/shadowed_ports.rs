@@ -12,7 +12,7 @@ use crate::network::sock_diag::{DiagSocket, IPPROTO_TCP};
 
 /// Returns a message for the first service that takes the clients of another program.
 pub(super) fn check(nics: &Nics, settings: &Settings) -> Option<Concern> {
-    if settings.firewall == Some(Firewall::Obey) {
+    if settings.firewall == Firewall::Obey {
         return None;
     }
     let is_local = |address: &&SocketAddr| nics.has_address(address.ip());
@@ -33,6 +33,7 @@ pub(super) fn check(nics: &Nics, settings: &Settings) -> Option<Concern> {
         urgency: Urgency::Soon,
         what: format!("Another program listens on {listen}, but its clients go to lb."),
         mend: format!("`ss -ltnp sport = {port}` names it. Stop it, or choose another port."),
+        manual: "guides/firewall.md#bypass-the-firewall".to_owned(),
     })
 }
 
@@ -54,6 +55,7 @@ pub(super) fn predict_conflict(config: &Config, own: &[SocketAddr]) -> Option<Co
         urgency: Urgency::Soon,
         what: format!("lb cannot start while another program listens on {listen}."),
         mend: format!("`ss -ltnp sport = {port}` names it. Stop it first, or choose another port."),
+        manual: "guides/troubleshooting.md#agent".to_owned(),
     })
 }
 

@@ -50,6 +50,7 @@ impl ReservedPorts {
             mend: format!(
                 "The source ports `snat.ports` overlap with `net.ipv4.ip_local_port_range`. {fix}"
             ),
+            manual: "reference/new-connections.md#source-ports-and-the-hosts-own-ports".to_owned(),
         })
     }
 

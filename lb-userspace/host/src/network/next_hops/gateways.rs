@@ -4,13 +4,21 @@
 //! address send from their own MAC addresses, and only the shared one survives their failover.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
 
+use futures_util::TryStreamExt as _;
 use lb_common::wire::addr::Mac;
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteVia};
+use rtnetlink::{Handle, RouteMessageBuilder};
+use tokio::time::sleep;
 
 use super::neighbour_table::{read_neighbours, request_resolution};
 use super::route::query_route;
 use super::{connect, with_timeout};
+
+/// The time that a gateway gets to answer, if the neighbour table lacks it.
+const RESOLUTION_TIME: Duration = Duration::from_millis(100);
 
 /// The NIC and the MAC address to which replies are sent.
 pub type Way = (u32, Mac);
@@ -50,4 +58,55 @@ pub async fn find_gateways(
         }
     }
     gateways
+}
+
+/// Returns the gateways of the routes through a NIC, with their MAC addresses. Leaves out what cannot be
+/// found.
+pub async fn gateways_of(handle: &Handle, nic: u32) -> BTreeMap<IpAddr, Mac> {
+    let gateways = with_timeout(read_gateways(nic)).await.unwrap_or_default();
+    let resolve = async || {
+        let neighbours = with_timeout(read_neighbours(handle)).await;
+        let neighbours = neighbours.unwrap_or_default();
+        let with_mac = |&gateway| Some((gateway, neighbours.get(&(nic, gateway))?.mac?));
+        BTreeMap::from_iter(gateways.iter().filter_map(with_mac))
+    };
+    let known = resolve().await;
+    if known.len() == gateways.len() {
+        return known;
+    }
+    for &gateway in gateways.iter().filter(|it| !known.contains_key(it)) {
+        let _ = with_timeout(request_resolution(handle, (nic, gateway))).await;
+    }
+    sleep(RESOLUTION_TIME).await;
+    resolve().await
+}
+
+async fn read_gateways(nic: u32) -> Result<BTreeSet<IpAddr>, rtnetlink::Error> {
+    // A listing that takes too long would block the other requests of its connection.
+    let handle = connect().map_err(|_| rtnetlink::Error::RequestFailed)?;
+    let gateway = |attribute: &RouteAttribute| match *attribute {
+        RouteAttribute::Gateway(RouteAddress::Inet(it)) => Some(IpAddr::V4(it)),
+        RouteAttribute::Gateway(RouteAddress::Inet6(it))
+        | RouteAttribute::Via(RouteVia::Inet6(it)) => Some(IpAddr::V6(it)),
+        _ => None,
+    };
+    let mut gateways = BTreeSet::new();
+    for request in [
+        RouteMessageBuilder::<Ipv4Addr>::new().build(),
+        RouteMessageBuilder::<Ipv6Addr>::new().build(),
+    ] {
+        let mut routes = std::pin::pin!(handle.route().get(request).execute());
+        while let Some(route) = routes.try_next().await? {
+            if route.attributes.contains(&RouteAttribute::Oif(nic)) {
+                gateways.extend(route.attributes.iter().filter_map(gateway));
+            }
+            for attribute in &route.attributes {
+                if let RouteAttribute::MultiPath(hops) = attribute {
+                    let hops = hops.iter().filter(|hop| hop.interface_index == nic);
+                    gateways.extend(hops.flat_map(|hop| &hop.attributes).filter_map(gateway));
+                }
+            }
+        }
+    }
+    Ok(gateways)
 }

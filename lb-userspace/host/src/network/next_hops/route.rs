@@ -1,10 +1,11 @@
 //! Looks up the host's route to a server or a client.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures_util::TryStreamExt as _;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMetric, RouteType, RouteVia,
+    RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
 };
 use rtnetlink::{Handle, RouteMessageBuilder};
 
@@ -69,6 +70,14 @@ impl NextHopWatcher {
                 }
             }
         };
+        let marks = self
+            .rule_marks
+            .find_routed(&self.handle, server, &route, vrf);
+        let marks = marks.await;
+        if self.routed_marks.get(&server).unwrap_or(&BTreeSet::new()) != &marks {
+            self.routed_marks.insert(server, marks);
+            self.unreported_marks.insert(server);
+        }
         self.routes.insert(server, route);
         Ok(route)
     }
@@ -150,6 +159,14 @@ pub(super) async fn query_route(
     source: Option<IpAddr>,
     vrf: Option<u32>,
 ) -> Result<Route, rtnetlink::Error> {
+    send_route_request(handle, route_request(server, source, vrf)).await
+}
+
+pub(super) fn route_request(
+    server: IpAddr,
+    source: Option<IpAddr>,
+    vrf: Option<u32>,
+) -> RouteMessage {
     let mut message = match server {
         IpAddr::V4(server) => {
             let mut route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(server, 32);
@@ -167,6 +184,13 @@ pub(super) async fn query_route(
         }
     };
     message.attributes.extend(vrf.map(RouteAttribute::Oif));
+    message
+}
+
+pub(super) async fn send_route_request(
+    handle: &Handle,
+    message: RouteMessage,
+) -> Result<Route, rtnetlink::Error> {
     let mut answers = std::pin::pin!(handle.route().get(message).execute());
     let mut route = Route::default();
     if let Some(answer) = answers.try_next().await? {

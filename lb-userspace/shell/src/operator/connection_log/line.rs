@@ -217,7 +217,7 @@ pub const ENDS: &[(&str, &str, &str)] = &[
     (
         "idle",
         "cD",
-        "no packet for the `idle_timeout` of the service",
+        "no packet for the idle timeout of the service",
     ),
     (
         ResetCause::LostLead.word(),
@@ -271,7 +271,7 @@ pub const ENDS: &[(&str, &str, &str)] = &[
 pub const fn failure_state(reason: Reason) -> Option<&'static str> {
     match reason {
         Reason::ResetRelayed => Some("CC"),
-        Reason::BackendRefused | Reason::NoTarget => Some("SC"),
+        Reason::BackendRefused | Reason::NoTarget | Reason::NoAgent => Some("SC"),
         Reason::CutOff => Some("DC"),
         Reason::TableFull | Reason::PortsExhausted | Reason::HandshakeLost => Some("RC"),
         Reason::ServersFull | Reason::ServiceFull | Reason::SourceFull => Some("PC"),
@@ -307,6 +307,7 @@ pub const fn failure_state(reason: Reason) -> Option<&'static str> {
         | Reason::Firewall
         | Reason::QuietClose
         | Reason::Probe
+        | Reason::Stalled
         | Reason::Queued => None,
     }
 }

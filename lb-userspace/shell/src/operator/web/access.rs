@@ -11,14 +11,15 @@
 //! - If a browser sends a change with the token, it has to come from the server's own page.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 
 use axum::http::{HeaderMap, Method, header};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use lb_config::StatisticsPage;
+use lb_checks::credentials::{FileError, read_file};
+use lb_config::{FileReference, StatisticsPage, Web};
 use parking_lot::RwLock;
 use subtle::ConstantTimeEq as _;
+use tokio::task::spawn_blocking;
 
 /// Minimum length of the token, so that it cannot be guessed.
 const TOKEN_LENGTH_MIN: usize = 16;
@@ -29,7 +30,7 @@ pub(super) const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 
 /// Reason why a token is not accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum BadToken {
+enum BadToken {
     #[error(
         "the token is shorter than {TOKEN_LENGTH_MIN} characters; create one with `openssl rand \
          -hex 32`"
@@ -47,10 +48,10 @@ pub(super) enum BadToken {
 pub(super) struct AccessControl {
     token: RwLock<Option<Vec<u8>>>,
     /// File with the token. It may have changed since the last read.
-    pub(super) token_file: Option<PathBuf>,
+    token_file: Option<FileReference>,
     hosts: Vec<String>,
     /// Whether the names that containers have for each other belong to this server.
-    pub(super) accepts_container_names: bool,
+    accepts_container_names: bool,
     pub(super) page: StatisticsPage,
     is_loopback: bool,
 }
@@ -82,30 +83,25 @@ pub(super) enum Denial {
 }
 
 impl AccessControl {
-    /// Creates the rules for the port at `address`. `hosts` are its configured host names.
-    pub(super) fn new(
-        address: SocketAddr,
-        hosts: &[String],
-        token: Option<Vec<u8>>,
-    ) -> Result<Self, BadToken> {
-        let token = token.map(|text| parse_token(&text));
-        Ok(Self {
-            token: RwLock::new(token.transpose()?),
-            token_file: None,
-            hosts: hosts.to_vec(),
-            accepts_container_names: false,
-            page: StatisticsPage::default(),
+    /// Creates the rules for the port at `address`. `token` is from the token file of `web`.
+    pub(super) fn new(address: SocketAddr, web: &Web, token: Option<Vec<u8>>) -> Self {
+        Self {
+            token: RwLock::new(token),
+            token_file: web.token_file.clone(),
+            hosts: web.hosts.clone(),
+            accepts_container_names: web.accepts_container_names,
+            page: web.page.clone(),
             is_loopback: address.ip().is_loopback(),
-        })
+        }
     }
 
     /// Reads the token file again. Returns false if there is no valid token.
     pub(super) async fn reload_token(&self) -> bool {
-        let Some(path) = &self.token_file else {
+        let Some(file) = self.token_file.clone() else {
             return self.token().is_some();
         };
-        let text = tokio::fs::read(path).await;
-        let token = text.ok().and_then(|text| parse_token(&text).ok());
+        let read = spawn_blocking(move || read_token(&file).ok());
+        let token = read.await.ok().flatten();
         let exists = token.is_some();
         if exists && token != self.token() {
             *self.token.write() = token;
@@ -205,6 +201,12 @@ fn is_container_name(name: &str) -> bool {
     !name.contains('.') || name.ends_with(".svc") || name.ends_with(".svc.cluster.local")
 }
 
+/// Returns the token in a file.
+pub(super) fn read_token(file: &FileReference) -> Result<Vec<u8>, FileError> {
+    parse_token(&read_file(file)?)
+        .map_err(|why| FileError::in_file(file, &format!("cannot be used: {why}")))
+}
+
 /// Parses the content of the token file.
 fn parse_token(text: &[u8]) -> Result<Vec<u8>, BadToken> {
     let token = text.trim_ascii();
@@ -250,13 +252,11 @@ mod tests {
     const TOKEN: &str = "0123456789abcdef";
 
     fn access(address: &str, token: Option<&str>) -> AccessControl {
-        let token = token.map(|token| format!("{token}\n").into_bytes());
-        AccessControl::new(
-            address.parse().unwrap(),
-            &["lb1.example.com".to_owned()],
-            token,
-        )
-        .unwrap()
+        let web = Web {
+            hosts: vec!["lb1.example.com".to_owned()],
+            ..Web::default()
+        };
+        AccessControl::new(address.parse().unwrap(), &web, token.map(Vec::from))
     }
 
     fn ask(
@@ -372,14 +372,15 @@ mod tests {
 
     #[test]
     fn weak_tokens_are_rejected() {
-        let new =
-            |token: &[u8]| AccessControl::new(([127, 0, 0, 1], 1).into(), &[], Some(token.into()));
-        assert_eq!(new(b"").unwrap_err(), BadToken::TooShort);
-        assert_eq!(new(b"0123456789abcde\n").unwrap_err(), BadToken::TooShort);
+        assert_eq!(parse_token(b"").unwrap_err(), BadToken::TooShort);
         assert_eq!(
-            new(b"0123456789 abcdef").unwrap_err(),
+            parse_token(b"0123456789abcde\n").unwrap_err(),
+            BadToken::TooShort
+        );
+        assert_eq!(
+            parse_token(b"0123456789 abcdef").unwrap_err(),
             BadToken::InvalidCharacters
         );
-        assert!(new(b" 0123456789abcdef\r\n").is_ok());
+        assert!(parse_token(b" 0123456789abcdef\r\n").is_ok());
     }
 }

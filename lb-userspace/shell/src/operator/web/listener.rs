@@ -2,22 +2,19 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use lb_checks::credentials;
-use lb_config::{Certificate, FileReference, Web};
+use lb_config::Web;
 use lb_host::process::open_files::ConnectionBudget;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::TcpUserTimeout;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::task::spawn_blocking;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::access::AccessControl;
+use super::port_rules::PortRules;
 use crate::operator::connections::{ClientConnection, ClientLimits, accept_clients, serve_http};
 
 /// Time without an acknowledgment from the client until the connection is closed, in milliseconds.
@@ -32,8 +29,8 @@ pub(super) const IN_USE: &str =
 /// The open port.
 pub(super) struct WebListener {
     listener: TcpListener,
-    tls: Option<TlsAcceptor>,
-    access: Arc<AccessControl>,
+    /// New connections and new requests use the latest value.
+    pub(super) rules: watch::Sender<PortRules>,
     pub(super) limits: ClientLimits,
 }
 
@@ -43,24 +40,7 @@ impl WebListener {
     /// # Errors
     /// The reason why the port cannot be opened, for the operator.
     pub(super) async fn open(web: &Web, address: SocketAddr) -> Result<Self, String> {
-        let token = match &web.token_file {
-            Some(path) => {
-                let token = tokio::fs::read(path).await;
-                Some(token.map_err(|error| format!("cannot read {}: {error}", path.display()))?)
-            }
-            None => None,
-        };
-        let mut access = AccessControl::new(address, &web.hosts, token).map_err(|error| {
-            let path = web.token_file.clone().unwrap_or_default();
-            format!("token_file {}: {error}", path.display())
-        })?;
-        access.token_file.clone_from(&web.token_file);
-        access.accepts_container_names = web.accepts_container_names;
-        access.page.clone_from(&web.page);
-        let tls = match &web.certificate {
-            Some(certificate) => Some(tls_acceptor(certificate).await?),
-            None => None,
-        };
+        let rules = PortRules::read(web, address).await?;
         let listener = listen(address).map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => IN_USE.to_owned(),
             io::ErrorKind::AddrNotAvailable => {
@@ -70,8 +50,7 @@ impl WebListener {
         })?;
         Ok(Self {
             listener,
-            tls,
-            access: Arc::new(access),
+            rules: watch::Sender::new(rules),
             limits: ClientLimits::new(ConnectionBudget::get().web_clients),
         })
     }
@@ -82,24 +61,18 @@ impl WebListener {
         self.listener.local_addr().unwrap()
     }
 
-    /// Returns the access rules.
-    pub(super) fn access(&self) -> Arc<AccessControl> {
-        Arc::clone(&self.access)
-    }
-
     /// Serves clients with `routes`. Dropping the future closes all connections.
     pub(super) async fn serve(self, routes: Router) {
         let Self {
             listener,
-            tls,
+            rules,
             limits,
-            ..
         } = self;
         let serve = |client, connection| {
             serve_client(
                 client,
                 connection,
-                tls.clone(),
+                rules.borrow().tls.clone(),
                 routes.clone(),
                 limits.timeout,
             )
@@ -137,19 +110,4 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(LISTEN_BACKLOG)
-}
-
-async fn tls_acceptor(certificate: &Certificate) -> Result<TlsAcceptor, String> {
-    let file = |path: &Path| FileReference {
-        path: path.to_owned(),
-        offset: 0,
-    };
-    let (chain, key) = (file(&certificate.chain), file(&certificate.key));
-    let separate_key = (key != chain).then_some(key);
-    let config =
-        spawn_blocking(move || credentials::server_config(&chain, separate_key.as_ref())).await;
-    let config = config.map_err(|error| error.to_string())?;
-    let mut config = config.map_err(|error| format!("certificate: {error}"))?;
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(config)))
 }

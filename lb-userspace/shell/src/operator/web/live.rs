@@ -19,7 +19,7 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::response::sse::{Event, Sse};
 use axum::routing::get;
-use futures_util::stream::{self, Stream};
+use futures_util::stream::{self, Stream, StreamExt as _};
 use lb_config::Web;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
@@ -65,6 +65,7 @@ struct Shared {
     /// `None` while no page is open.
     latest: watch::Sender<Option<Arc<PageState>>>,
     page_opened: Notify,
+    disconnected: Arc<Notify>,
 }
 
 /// Returns the routes for the page's data.
@@ -95,7 +96,8 @@ async fn live(
         let changes = state.changes_since(last_sent.as_deref());
         Some((Ok(Event::default().data(changes)), (latest, Some(state))))
     });
-    Ok(Sse::new(events))
+    let disconnected = Arc::clone(&app.live.0.disconnected).notified_owned();
+    Ok(Sse::new(events.take_until(disconnected)))
 }
 
 /// Waits for the next page state.
@@ -122,6 +124,11 @@ impl LivePages {
         Some(latest)
     }
 
+    /// Ends the updates of all open pages, which then connect again.
+    pub(super) fn disconnect_all(&self) {
+        self.0.disconnected.notify_waiters();
+    }
+
     /// Updates the page state until the web server ends.
     pub(super) async fn run(
         self,
@@ -132,6 +139,7 @@ impl LivePages {
         let Shared {
             latest,
             page_opened,
+            ..
         } = &*self.0;
         let mut latest_event = history.subscribe();
         let mut builder = PageStateBuilder::default();

@@ -1,24 +1,24 @@
 //! `/manual/`: the manual of this release. It is part of the program, so it needs no internet
 //! access.
 
-mod moves;
-
 use std::sync::OnceLock;
 
 use axum::Router;
-use axum::extract::{Path, RawQuery};
+use axum::extract::Path;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd, html};
 
-use self::moves::Moves;
 use super::AppState;
 use super::page::CONTENT_SECURITY_POLICY;
 use crate::operator::admin::routes::ApiError;
 
-/// The path of each page in the repository, and its text.
-type Pages = &'static [(&'static str, &'static str)];
+/// The path of each page and picture in the repository, and its content.
+type Pages = &'static [(&'static str, &'static [u8])];
+
+/// The charts have their own style sheets.
+const PICTURE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'";
 
 static PAGES: OnceLock<Pages> = OnceLock::new();
 
@@ -39,30 +39,36 @@ pub(super) fn install_for_tests() {
 
 /// Returns the routes of the manual.
 pub(super) fn routes() -> Router<AppState> {
-    Router::new().route("/manual/{*page}", get(page))
+    Router::new()
+        .route("/manual", get(|| async { Redirect::temporary("manual/") }))
+        .route("/manual/", get(|| page(Path("README.md".to_owned()))))
+        .route("/manual/{*page}", get(page))
 }
 
-async fn page(Path(name): Path<String>, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    respond(Moves::OF_MANUAL, &name, query.as_deref())
-}
-
-/// Returns the page `name`, or a redirect if the page has moved.
-fn respond(moves: Moves, name: &str, query: Option<&str>) -> Result<Response, ApiError> {
-    if let Some(url) = moves.redirect(name) {
-        // A browser would remember a permanent redirect, also after a downgrade.
-        return Ok(Redirect::temporary(&url).into_response());
-    }
+async fn page(Path(name): Path<String>) -> Result<Response, ApiError> {
     let found = pages().iter().find(|(path, _)| name_of(path) == name);
-    let (path, text) = found.ok_or_else(|| {
+    let &(path, content) = found.ok_or_else(|| {
         let reason = "the manual has no such page; it begins at /manual/README.md".to_owned();
         ApiError(StatusCode::NOT_FOUND, reason)
     })?;
-    let headers = [
-        (header::CONTENT_TYPE, "text/html; charset=utf-8"),
-        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
-    ];
-    let html = to_html(path, text, &moves.hidden_links(name, query));
-    Ok((headers, html).into_response())
+    let headers = |kind, policy| {
+        [
+            (header::CONTENT_TYPE, kind),
+            (header::CONTENT_SECURITY_POLICY, policy),
+        ]
+    };
+    Ok(match path.rsplit('.').next() {
+        Some("svg") => (headers("image/svg+xml", PICTURE_POLICY), content).into_response(),
+        Some("webp") => (headers("image/webp", PICTURE_POLICY), content).into_response(),
+        _ => {
+            let html = to_html(path, &String::from_utf8_lossy(content));
+            (
+                headers("text/html; charset=utf-8", CONTENT_SECURITY_POLICY),
+                html,
+            )
+                .into_response()
+        }
+    })
 }
 
 /// Returns the part of a page's URL that follows `/manual/`.
@@ -76,10 +82,11 @@ fn url_of_manual(path: &str) -> String {
     "../".repeat(name_of(path).matches('/').count())
 }
 
-/// Converts a page from Markdown, and appends the HTML `hidden_links`.
-fn to_html(path: &str, text: &str, hidden_links: &str) -> String {
+/// Converts a page from Markdown.
+fn to_html(path: &str, text: &str) -> String {
     let mut events: Vec<Event<'_>> = Vec::new();
     let mut heading = None;
+    let mut page_title = None;
     let mut keeps_link = false;
     for mut event in Parser::new_ext(text, Options::ENABLE_TABLES) {
         match &mut event {
@@ -94,10 +101,11 @@ fn to_html(path: &str, text: &str, hidden_links: &str) -> String {
                     && let Event::Start(Tag::Heading { id, .. }) = &mut events[start]
                 {
                     *id = Some(anchor(&title).into());
+                    page_title.get_or_insert(title);
                 }
             }
-            // Images and files outside of the manual are not part of the program. For images and
-            // for links to such files, only the text is shown.
+            // Files outside of the manual are not part of the program. For links to such files, only
+            // the text is shown.
             Event::Start(Tag::Link { dest_url, .. }) => {
                 let url = url_of_link(path, dest_url);
                 keeps_link = url.is_some();
@@ -105,22 +113,28 @@ fn to_html(path: &str, text: &str, hidden_links: &str) -> String {
                 *dest_url = url.into();
             }
             Event::End(TagEnd::Link) if !keeps_link => continue,
-            Event::Start(Tag::Image { .. }) | Event::End(TagEnd::Image) => continue,
+            Event::Start(Tag::Image { dest_url, .. }) => {
+                *dest_url = url_of_link(path, dest_url).unwrap_or_default().into();
+            }
             _ => {}
         }
         events.push(event);
     }
     let manual = url_of_manual(path);
+    let mut title = String::new();
+    let text = Event::Text(page_title.unwrap_or_default().into());
+    html::push_html(&mut title, [text].into_iter());
     let mut page = format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-         <title>Manual of lb</title>\n<link rel=\"stylesheet\" href=\"{manual}../page/manual.css\">\n\
-         <script type=\"module\" src=\"{manual}../page/manual.js\"></script>\n\
+         <title>{title} · Manual of lb</title>\n\
+         <link rel=\"icon\" href=\"{manual}../page/icon.svg\">\n\
+         <link rel=\"stylesheet\" href=\"{manual}../page/manual.css\">\n\
          </head>\n<body>\n\
          <p><a href=\"{manual}../\">Status</a> · <a href=\"{manual}README.md\">Manual</a></p>\n",
     );
     html::push_html(&mut page, events.into_iter());
-    page + hidden_links + "</body>\n</html>\n"
+    page + "</body>\n</html>\n"
 }
 
 /// Returns the URL for a link on the page `path`, or `None` if the link leads to a file of the
@@ -170,20 +184,24 @@ mod tests {
             let known = pages()
                 .iter()
                 .filter_map(|(path, _)| path.strip_prefix(&prefix));
-            let known = known.filter(|name| !name.contains('/')).map(str::to_owned);
+            let known = known
+                .filter(|name| !name.contains('/') && name.ends_with(".md"))
+                .map(str::to_owned);
             assert_eq!(names, known.collect());
         }
     }
 
     #[test]
-    fn all_links_lead_to_a_heading() {
+    fn all_links_lead_to_a_heading_and_all_pictures_exist() {
         install_for_tests();
         let pages = pages()
             .iter()
-            .map(|(path, text)| (name_of(path), to_html(path, text, "")));
+            .filter(|(path, _)| path.ends_with(".md"))
+            .map(|(path, text)| (name_of(path), to_html(path, str::from_utf8(text).unwrap())));
         let pages: BTreeMap<&str, String> = pages.collect();
         let mut links = 0;
         for (name, html) in &pages {
+            assert!(!html.contains("<img src=\"\""), "{name} lacks a picture");
             for link in html.split("href=\"").skip(1) {
                 let link = link.split('"').next().unwrap();
                 let (file, heading) = link.split_once('#').unwrap_or((link, ""));
@@ -200,26 +218,6 @@ mod tests {
             }
         }
         assert!(links > 100, "{links}");
-    }
-
-    #[tokio::test]
-    async fn an_old_address_leads_to_the_current_page_and_heading() {
-        install_for_tests();
-        let moves = Moves("a/old.md reference/cli.md\na/old.md#x README.md#y");
-        let redirect = respond(moves, "a/old.md", None).ok().unwrap();
-        assert_eq!(redirect.status(), StatusCode::TEMPORARY_REDIRECT);
-        let location = redirect.headers()[header::LOCATION].to_str().unwrap();
-        let (name, query) = location.split_once('?').unwrap();
-        let name = name.strip_prefix("../").unwrap();
-        let page = respond(moves, name, Some(query)).ok().unwrap();
-        let html = axum::body::to_bytes(page.into_body(), usize::MAX).await;
-        let html = String::from_utf8(html.unwrap().into()).unwrap();
-        for part in [
-            r#"src="../../page/manual.js""#,
-            r##"data-old-fragment="#x" href="../README.md#y""##,
-        ] {
-            assert!(html.contains(part), "{part}");
-        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! second, regardless of the number of clients.
 //!
 //! - `listener`: opens the port
+//! - `port_rules`: reads its certificate and its token
 //! - `access`: access control
 //! - `routes`: all paths
 //! - `metrics`: metrics for Prometheus
@@ -20,12 +21,14 @@ mod live;
 pub mod manual;
 pub mod metrics;
 mod page;
+mod port_rules;
 mod response_cache;
 mod routes;
 #[cfg(test)]
 mod tests;
 
 use std::future::pending;
+use std::net::SocketAddr;
 use std::time::Duration;
 use std::{io, thread};
 
@@ -35,6 +38,8 @@ use lb_config::Web;
 use listener::WebListener;
 use live::LivePages;
 use metrics::Metrics;
+use port_rules::PortRules;
+pub use port_rules::check_files;
 use response_cache::ResponseCache;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
@@ -107,11 +112,12 @@ impl WebServer {
                 true => "`lb reload` tries again.".to_owned(),
                 false => "lb tries again every second.".to_owned(),
             },
+            manual: "reference/configuration.md#web-metrics-health-and-api".to_owned(),
         })
     }
 
-    /// Applies new settings, and reads the certificate and token files again. Closes all
-    /// connections.
+    /// Applies new settings, and reads the certificate and token files again. The port and its
+    /// connections stay open, unless the address changes, or TLS is enabled or disabled.
     pub fn configure(&self, web: &Web) {
         self.settings.send_replace(web.clone());
     }
@@ -145,14 +151,54 @@ async fn serve(
     state: AppState,
     error: watch::Sender<Option<String>>,
 ) {
-    loop {
+    // The sender is dropped at the end of the agent.
+    while settings.has_changed().is_ok() {
         error.send_replace(None);
         let web = settings.borrow_and_update().clone();
+        let listener = tokio::select! {
+            listener = open(&web, &error) => listener,
+            _ = settings.changed() => continue,
+        };
+        let rules = listener.rules.clone();
+        let routes = routes::router(state.clone(), rules.subscribe());
         tokio::select! {
-            () = open_and_serve(&web, &state, &error) => {}
-            changed = settings.changed() => if changed.is_err() {
-                return;
+            () = listener.serve(routes) => {}
+            () = apply_reloads(web, &mut settings, &rules, &state.live) => {}
+        }
+    }
+}
+
+/// Replaces the `rules` of the open port after each reload. Returns if the port has to be closed.
+async fn apply_reloads(
+    mut current: Web,
+    settings: &mut watch::Receiver<Web>,
+    rules: &watch::Sender<PortRules>,
+    pages: &LivePages,
+) {
+    while settings.changed().await.is_ok() {
+        let web = settings.borrow_and_update().clone();
+        let is_same_port = web.listen == current.listen
+            && web.certificate.is_some() == current.certificate.is_some();
+        let Some(address) = web.listen.filter(|_| is_same_port) else {
+            return;
+        };
+        match PortRules::read(&web, address).await {
+            Ok(new) => {
+                let has_new_token = new.token != rules.borrow().token;
+                rules.send_replace(new);
+                // The updates of a page are one endless response, which the old rules have admitted.
+                if has_new_token || web != current {
+                    pages.disconnect_all();
+                }
+                warn_if_public(&web, address);
+                current = web;
             }
+            // The file has changed since the reload has checked it.
+            Err(error) if web == current => {
+                warn!("the web port still uses the previous certificate and token: {error}");
+            }
+            // The old rules may admit more clients than the new ones.
+            Err(_) => return,
         }
     }
 }
@@ -163,9 +209,8 @@ fn is_final(web: &Web, error: &str) -> bool {
     web.listen == Some(Web::LISTEN) && error == listener::IN_USE
 }
 
-/// Opens the port and serves clients. Retries after an error: the agent has to keep working without
-/// the web server.
-async fn open_and_serve(web: &Web, state: &AppState, last_error: &watch::Sender<Option<String>>) {
+/// Opens the port. Retries after an error: the agent has to keep working without the web server.
+async fn open(web: &Web, last_error: &watch::Sender<Option<String>>) -> WebListener {
     let Some(address) = web.listen else {
         return pending().await;
     };
@@ -190,12 +235,15 @@ async fn open_and_serve(web: &Web, state: &AppState, last_error: &watch::Sender<
         "http"
     };
     info!("metrics and the API are at {scheme}://{address}/");
+    warn_if_public(web, address);
+    listener
+}
+
+fn warn_if_public(web: &Web, address: SocketAddr) {
     if !address.ip().is_loopback() && web.token_file.is_none() {
         warn!(
             %address,
             "everyone with access to this port can read the status of lb: set token_file in [web]"
         );
     }
-    let routes = routes::router(state.clone(), listener.access());
-    listener.serve(routes).await;
 }

@@ -7,7 +7,7 @@ use axum::routing::get;
 use super::AppState;
 
 /// Path, content type and content of each file.
-const FILES: [(&str, &str, &str); 14] = [
+const FILES: [(&str, &str, &str); 13] = [
     ("/", HTML, include_str!("page/index.html")),
     (
         "/page/style.css",
@@ -28,7 +28,6 @@ const FILES: [(&str, &str, &str); 14] = [
     ("/page/clients.js", SCRIPT, include_str!("page/clients.js")),
     ("/page/keys.js", SCRIPT, include_str!("page/keys.js")),
     ("/page/text.js", SCRIPT, include_str!("page/text.js")),
-    ("/page/manual.js", SCRIPT, include_str!("page/manual.js")),
     (
         "/page/manual.css",
         "text/css; charset=utf-8",

@@ -10,10 +10,12 @@ use axum::routing::get;
 use axum::{Json, Router};
 use lb_api::{Events, path, printable, show_stat};
 use lb_config::is_valid_name;
+use tokio::sync::watch;
 
-use super::access::{AccessControl, Denial, PUBLIC_PATHS};
+use super::access::{Denial, PUBLIC_PATHS};
 use super::live::to_json;
 use super::metrics::to_prometheus_text;
+use super::port_rules::PortRules;
 use super::{AppState, clients, live, manual, page};
 use crate::operator::admin::routes::{
     ApiError, BODY_MAX, EVENT_FILTERS, change_routes, limit_time, parse_filter,
@@ -25,7 +27,7 @@ const KNOWN_PATHS: &str = "/, /metrics, /stats;csv, /healthz, /readyz, /v1/statu
                      /v1/events, /v1/overrides";
 
 /// Returns the router with all paths.
-pub(super) fn router(state: AppState, access: Arc<AccessControl>) -> Router {
+pub(super) fn router(state: AppState, rules: watch::Receiver<PortRules>) -> Router {
     Router::new()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
@@ -43,7 +45,7 @@ pub(super) fn router(state: AppState, access: Arc<AccessControl>) -> Router {
         .with_state(state.clone())
         .layer(middleware::from_fn_with_state(state, answer_csv_requests))
         .layer(DefaultBodyLimit::max(BODY_MAX))
-        .layer(middleware::from_fn_with_state(access, check_access))
+        .layer(middleware::from_fn_with_state(rules, check_access))
 }
 
 /// Checks that the main loop answers.
@@ -170,10 +172,11 @@ async fn not_found(uri: Uri) -> ApiError {
 
 /// Checks the access rules, limits the time for the response, and adds security headers.
 async fn check_access(
-    State(access): State<Arc<AccessControl>>,
+    State(rules): State<watch::Receiver<PortRules>>,
     mut request: Request,
     next: Next,
 ) -> Response {
+    let access = Arc::clone(&rules.borrow().access);
     let headers = request.headers_mut();
     let expects_token = access.page.logins.is_empty();
     if expects_token && headers.contains_key(header::AUTHORIZATION) && !access.reload_token().await

@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
@@ -44,7 +45,7 @@ async fn open_port(
     manual::install_for_tests();
     let queries = scripted_agent();
     let state = AppState::new(queries, History::default());
-    let routes = routes::router(state, listener.access());
+    let routes = routes::router(state, listener.rules.subscribe());
     (listener.address(), tokio::spawn(listener.serve(routes)))
 }
 
@@ -107,6 +108,18 @@ async fn every_path_has_its_answer() {
             "/manual/reference/cli.md",
             "200 OK",
             "href=\"../../page/manual.css\"",
+        ),
+        ("/manual", "307 Temporary Redirect", "location: manual/"),
+        ("/manual/", "200 OK", "<a href=\"reference/cli.md\">"),
+        (
+            "/manual/guides/monitoring.md",
+            "200 OK",
+            "<title>Monitoring · ",
+        ),
+        (
+            "/manual/guides/figures/failover.svg",
+            "200 OK",
+            "image/svg+xml",
         ),
         (
             "/manual/../Cargo.toml",
@@ -198,26 +211,8 @@ async fn silent_clients_are_disconnected() {
     }
 }
 
-#[tokio::test]
-async fn with_a_certificate_only_tls_is_accepted() {
-    let directory = tempfile::tempdir().unwrap();
-    let CertifiedKey { cert, signing_key } =
-        generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    // Certificate and key in one file, as HAProxy uses them.
-    let file = directory.path().join("lb.pem");
-    fs::write(&file, cert.pem() + &signing_key.serialize_pem()).unwrap();
-    let certificate = Some(Certificate {
-        chain: file.clone(),
-        key: file,
-    });
-    let web = Web {
-        certificate,
-        ..Web::default()
-    };
-    let (address, _server) = open_port(web, |_| {}).await;
-    let plain = send_request(address, &get_request("/healthz")).await;
-    assert!(!plain.contains("HTTP"), "{plain}");
-
+/// Connects as a client that only trusts `cert`.
+async fn connect_with_tls(address: SocketAddr, cert: &rcgen::Certificate) -> TlsStream<TcpStream> {
     let mut roots = RootCertStore::empty();
     roots.add(cert.der().clone()).unwrap();
     // The client uses the same crypto provider as the web server.
@@ -233,7 +228,30 @@ async fn with_a_certificate_only_tls_is_accepted() {
     let connected = TlsConnector::from(Arc::new(config))
         .connect(name, stream)
         .await;
-    let mut stream = connected.unwrap();
+    connected.unwrap()
+}
+
+#[tokio::test]
+async fn with_a_certificate_only_tls_is_accepted() {
+    let directory = tempfile::tempdir().unwrap();
+    let CertifiedKey { cert, signing_key } =
+        generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    // Certificate and key in one file, as HAProxy uses them.
+    let file = directory.path().join("lb.pem");
+    fs::write(&file, cert.pem() + &signing_key.serialize_pem()).unwrap();
+    let certificate = Some(Certificate {
+        chain: file.as_path().into(),
+        key: file.as_path().into(),
+    });
+    let web = Web {
+        certificate,
+        ..Web::default()
+    };
+    let (address, _server) = open_port(web, |_| {}).await;
+    let plain = send_request(address, &get_request("/healthz")).await;
+    assert!(!plain.contains("HTTP"), "{plain}");
+
+    let mut stream = connect_with_tls(address, &cert).await;
     stream
         .write_all(get_request("/healthz").as_bytes())
         .await
@@ -279,4 +297,57 @@ async fn a_port_that_is_taken_is_opened_once_it_is_free() {
         }
     };
     timeout(TEST_TIMEOUT, closed).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_reload_keeps_requests_and_replaces_the_certificate_and_the_access_rules() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("lb.pem");
+    let renew = || {
+        let CertifiedKey { cert, signing_key } =
+            generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        fs::write(&file, cert.pem() + &signing_key.serialize_pem()).unwrap();
+        cert
+    };
+    let first_certificate = renew();
+    let free_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = free_port.local_addr().unwrap();
+    drop(free_port);
+    let web = Web {
+        listen: Some(address),
+        hosts: vec!["old.example".to_owned()],
+        certificate: Some(Certificate {
+            chain: file.as_path().into(),
+            key: file.as_path().into(),
+        }),
+        ..Web::default()
+    };
+    let web_server = WebServer::start(scripted_agent(), History::default()).unwrap();
+    web_server.configure(&web);
+    let opened = async {
+        while TcpStream::connect(address).await.is_err() {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(TEST_TIMEOUT, opened).await.unwrap();
+    let request = get_request("/v1/status").replace("localhost", "old.example");
+    let (start, rest) = request.as_bytes().split_at(10);
+    let mut unfinished = connect_with_tls(address, &first_certificate).await;
+    unfinished.write_all(start).await.unwrap();
+    let mut page = connect_with_tls(address, &first_certificate).await;
+    let updates = get_request("/live");
+    page.write_all(updates.as_bytes()).await.unwrap();
+    page.read_u8().await.unwrap();
+
+    let second_certificate = renew();
+    web_server.configure(&Web {
+        hosts: Vec::new(),
+        ..web
+    });
+    // The updates end when the new rules apply.
+    read_answer(&mut page).await;
+    unfinished.write_all(rest).await.unwrap();
+    let answer = read_answer(&mut unfinished).await;
+    assert!(answer.starts_with("HTTP/1.1 421"), "{answer}");
+    connect_with_tls(address, &second_certificate).await;
 }

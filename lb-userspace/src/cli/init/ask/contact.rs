@@ -4,7 +4,7 @@ use lb_checks::probe::inspect::probe_port;
 use lb_config::{Endpoint, System};
 use lb_engine::{CheckReport, Outcome};
 use lb_host::network::resolver::SystemResolver;
-use toml::{Value, toml};
+use toml::toml;
 
 use super::detect::Found;
 use super::{list, needs_login, variants};
@@ -150,8 +150,7 @@ const NO_TLS: &str = "it does not use TLS; enable TLS on the server, name its po
                       remove the options for TLS";
 
 fn move_login_to_sessions(approach: &mut Approach) {
-    if let Some(Value::Table(mut login)) = approach.keys.remove("login") {
-        login.insert("allow_cleartext".to_owned(), false.into());
+    if let Some(login) = approach.keys.remove("login") {
         *approach = approach.with("sessions", toml! { login = login });
     }
 }

@@ -14,6 +14,8 @@ mod reach;
 mod search;
 mod variants;
 
+use std::collections::BTreeSet;
+
 pub(super) use contact::Contact;
 use lb_config::System;
 use lb_engine::{CheckReport, Outcome, Role};
@@ -55,8 +57,15 @@ pub(super) async fn survey(
     let as_lines = |why| vec![format!("lb: {why}")];
     let detected = detect::find_system(target, resolver).await?;
     let contact = contact::establish(detected.best, target, resolver).await;
-    let contact = contact.map_err(as_lines)?;
-    let members = members::find(&contact, contact.given_hosts(target), resolver).await;
+    let mut contact = contact.map_err(as_lines)?;
+    let mut members = members::find(&contact, contact.given_hosts(target), resolver).await;
+    if members
+        .as_ref()
+        .is_ok_and(|it| has_id_per_node(target, &contact, it))
+    {
+        contact.approach = contact.approach.with("identity", false);
+        members = members::find(&contact, contact.given_hosts(target), resolver).await;
+    }
     let members = members.map_err(as_lines)?;
     let network = Network::of(&members.resolved(), &[], Some(members.first_address)).await;
     Ok(Survey {
@@ -66,6 +75,24 @@ pub(super) async fn survey(
         host: detected.host.name.clone(),
         other_systems: detected.others,
     })
+}
+
+/// Returns true if each node of a Raft service has another value in the field for the cluster's ID. The
+/// field then names the node, unless several nodes lead, each in a cluster of its own.
+fn has_id_per_node(target: &Target, contact: &Contact, members: &Members) -> bool {
+    let others = members.findings.iter().filter_map(|finding| match finding {
+        Finding::Checked(_, Ok(report)) => Some(&**report),
+        _ => None,
+    });
+    let reports = others.chain([&contact.report]);
+    let count_ids = |only_leaders: bool| {
+        let reports = reports.clone().filter(|it| !only_leaders || leads(it));
+        BTreeSet::from_iter(reports.filter_map(|it| it.identity.cluster.as_ref())).len()
+    };
+    // All nodes pass a status page. The conclusions refuse a page that shows several leaders.
+    contact.approach.system.is_generic()
+        && count_ids(false) >= (members.servers.len() + members.strangers.len()).max(2)
+        && (target.path.is_some() || count_ids(true) <= 1)
 }
 
 /// Returns true if the server wants another login.

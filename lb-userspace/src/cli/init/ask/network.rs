@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use lb_config::{Member, System};
+use lb_config::{AccessRules, Member, System};
 use lb_host::network::default_interfaces::are_apart;
 use lb_host::network::nics::Nics;
 use lb_host::network::resolver::SystemResolver;
@@ -20,6 +20,8 @@ use crate::cli::init::target::Target;
 pub struct Network {
     pub reach: Reach,
     pub is_ipv6: bool,
+    /// False if a server is known to have a public address.
+    pub has_private_servers: bool,
     /// The address of this host that the servers see.
     pub source: Option<IpAddr>,
     /// A port for the write service that leaves the servers' ports alone.
@@ -40,6 +42,7 @@ impl Network {
         Self {
             reach,
             is_ipv6: first.is_some_and(|address| address.is_ipv6()),
+            has_private_servers: hosts.iter().copied().all(AccessRules::is_private),
             source: first.and_then(source_address),
             free_port: select_write_port(&taken, reach).await,
         }

@@ -52,11 +52,13 @@ pub fn for_file(
     report.extend(proposal.remark);
     let (access, steps) = complete_access(target, survey);
     report.extend(steps);
+    let pool = plain_pool(target, survey);
     let pool = PoolPlan {
         access,
+        cluster_id: proposal.cluster_id.or(pool.cluster_id),
         role: proposal.role,
         offers: proposal.offers,
-        ..plain_pool(target, survey)
+        ..pool
     };
 
     let mut plan = single_balancer(pool, survey.network);

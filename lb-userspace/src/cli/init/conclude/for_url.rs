@@ -85,6 +85,7 @@ pub fn pool_of_silent_url(system: &'static System, target: &Target, stored: &[Me
         access: target.access.clone(),
         has_session_login: asks_another_program(system) && target.access.token_file.is_none(),
         discover: repeated_search(system).or_else(|| list_of_stored(system, target, stored)),
+        cluster_id: None,
         cluster_name: None,
         role: role_of(system, target, None),
         offers: Offers::default(),

@@ -27,6 +27,7 @@ fn plain_pool(target: &Target, survey: &Survey) -> PoolPlan {
         access: target.access.clone(),
         has_session_login: survey.contact.has_session_login,
         discover: discover_of(survey),
+        cluster_id: survey.contact.approach.keys.get("identity").cloned(),
         cluster_name: survey.contact.cluster_name.clone(),
         role: RolePlan::default(),
         offers: Offers::default(),

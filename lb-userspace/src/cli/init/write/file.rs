@@ -2,11 +2,12 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::path::Path;
 
-use lb_config::Route;
 use lb_config::text::printable;
-use lb_config::toml_text::format_value;
-use toml::Value;
+use lb_config::toml_text::Writer;
+use lb_config::{Delivery, FileKeys, Hook, Mode, PeerKeys, Route, ServiceKeys, Vips};
+use toml::toml;
 
 use crate::cli::init::ask::Reach;
 use crate::cli::init::keys::{check_keys, login_keys};
@@ -14,227 +15,231 @@ use crate::cli::init::peers::{KEY_FILE, PeerLayout};
 use crate::cli::init::plan::{Offers, Plan, PoolPlan, RolePlan};
 use crate::cli::init::target::Reads;
 
+/// The name of the only pool.
+const POOL: &str = "db";
+
 impl fmt::Display for Plan {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut file = Writer::default();
         let title = &self.pool.system.title;
-        writeln!(out, "# {title}. `lb check --print` shows all settings.\n")?;
+        file.comment(&format!("{title}. `lb check --print` shows all settings."));
+        file.comment("The host's firewall must allow the clients.");
         if !self.has_hook {
-            writeln!(
-                out,
-                "# lb runs as a proxy, without eBPF and without privileges."
-            )?;
-            writeln!(out, "hook = \"none\"\n")?;
+            let hook = FileKeys {
+                hook: Some(Hook::None),
+                ..FileKeys::default()
+            };
+            file.paragraph()
+                .comment("lb runs as a proxy, without eBPF and without privileges.");
+            file.keys(&[], &hook);
         }
-        writeln!(
-            out,
-            "# The host's firewall must allow the clients.\nfirewall = \"obey\"\n"
-        )?;
         if let Some(peers) = &self.peers {
-            write_peers(out, peers)?;
+            write_peers(&mut file, peers);
         }
-        write_pool(out, &self.pool)?;
-        write_offers(out, &self.pool.offers)?;
-        write_role(out, &self.pool.role)?;
-        write_services(out, self)
+        write_pool(&mut file, &self.pool);
+        write_offers(&mut file, &self.pool.offers);
+        write_role(&mut file, &self.pool.role);
+        write_services(&mut file, self);
+        out.write_str(&file.finish())
     }
 }
 
-fn write_peers(out: &mut fmt::Formatter<'_>, peers: &PeerLayout) -> fmt::Result {
-    let balancers = peers.balancers.iter().map(|own| own.to_string().into());
-    let balancers = format_value(&Value::Array(balancers.collect()));
-    writeln!(
-        out,
-        "# keepalived moves the VIP: `lb init --keepalived` prints its configuration.\n\
-         vips = \"external\"\n\n\
-         # All balancers have this file and the same key.\n\
-         [peers]\n\
-         balancers = {balancers}\n\
-         key_file = \"{KEY_FILE}\""
-    )?;
+fn write_peers(file: &mut Writer, peers: &PeerLayout) {
+    let vips = FileKeys {
+        vips: Some(Vips::External),
+        ..FileKeys::default()
+    };
+    file.paragraph()
+        .comment("keepalived moves the VIP: `lb init --keepalived` prints its configuration.");
+    file.keys(&[], &vips);
+    let group = PeerKeys {
+        balancers: Some(peers.balancers.clone()),
+        key_file: Some(Path::new(KEY_FILE).into()),
+        ..PeerKeys::default()
+    };
+    file.paragraph()
+        .comment("All balancers have this file and the same key.");
+    file.sections(&["peers"], &group);
     if peers.shares_hosts && !peers.is_vip_apart {
-        writeln!(
-            out,
-            "# The servers must allow the VIP as a client. With the next key, they see the client's own address.\n\
-             # It needs hosts on one link that may send from foreign addresses, and no stateful firewall between\n\
-             # them, such as that of a hypervisor or a cloud.\n\
-             # delivery = \"direct\""
-        )?;
+        let direct = PeerKeys {
+            delivery: Some(Delivery::Direct),
+            ..PeerKeys::default()
+        };
+        file.comment(
+            "The servers must allow the VIP as a client. With the next key, they see the client's own address.\n\
+             It needs hosts on one link that may send from foreign addresses, and no stateful firewall between\n\
+             them, such as that of a hypervisor or a cloud.",
+        );
+        file.offer(&[], &direct);
     }
-    writeln!(out)
 }
 
-fn write_pool(out: &mut fmt::Formatter<'_>, pool: &PoolPlan) -> fmt::Result {
+fn write_pool(file: &mut Writer, pool: &PoolPlan) {
     let (system, access) = (pool.system, &pool.access);
-    let servers = pool
-        .servers
-        .iter()
-        .map(|server| server.to_value(system, access));
-    let servers = format_value(&Value::Array(servers.collect()));
-    let name = &system.name;
-    writeln!(out, "[pool.db]\nsystem = \"{name}\"\nserver = {servers}")?;
-    let (mut login_key, mut login) = ("login", login_keys(system, access));
-    if pool.has_session_login {
-        login_key = "sessions.login";
-        if access.has_secret() {
-            login.insert("allow_cleartext".to_owned(), false.into());
-        }
-    }
+    let servers = pool.servers.iter();
+    let servers = Vec::from_iter(servers.map(|server| server.to_value(system, access)));
+    file.paragraph().heading(&["pool", POOL]);
+    file.key(&["system"], system.name.as_str());
+    file.key(&["server"], servers);
+    let login = login_keys(access);
     if !login.is_empty() {
-        writeln!(out, "{login_key} = {}", format_value(&login.into()))?;
+        match pool.has_session_login {
+            true => file.key(&["sessions", "login"], login),
+            false => file.key(&["login"], login),
+        };
     }
-    write_check(out, pool)?;
+    write_check(file, pool);
     if let Some(discover) = &pool.discover {
-        writeln!(out, "discover = {}", format_value(discover))?;
+        file.key(&["discover"], discover.clone());
     }
-    if let Some(name) = &pool.cluster_name {
-        writeln!(
-            out,
-            "# This refuses the servers of other clusters. Turn it on, unless a second site with another\n\
-                 # name must be able to take over.\n# identity.expect = {}",
-            format_value(&name.as_str().into())
-        )?;
+    if let Some(place) = pool.cluster_id.clone() {
+        file.comment(match place.is_bool() {
+            true => {
+                "The field cluster_id differs from node to node, so it does not name the cluster."
+            }
+            false => {
+                "All nodes have the same value here. A node with another value gets no clients."
+            }
+        });
+        file.key(&["identity", "cluster"], place);
     }
-    Ok(())
+    if let Some(name) = pool.cluster_name.as_deref() {
+        file.comment(
+            "This refuses the servers of other clusters. Turn it on, unless a second site with another\n\
+             name must be able to take over.",
+        );
+        file.offer(&["identity"], &toml! { expect = name });
+    }
 }
 
-fn write_check(out: &mut fmt::Formatter<'_>, pool: &PoolPlan) -> fmt::Result {
+fn write_check(file: &mut Writer, pool: &PoolPlan) {
     let check = check_keys(pool.system, pool.tls, &pool.access);
-    if check.is_empty() && pool.role.last_resort.is_none() {
-        return Ok(());
-    }
-    if !pool.system.is_generic() {
-        return writeln!(out, "check = {}", format_value(&check.into()));
-    }
     // TOML allows no further key for an inline table, such as the `check.path` that is offered.
-    for (key, value) in &check {
-        writeln!(out, "check.{key} = {}", format_value(value))?;
+    if pool.system.is_generic() {
+        file.keys(&["check"], &check);
+    } else if !check.is_empty() {
+        file.key(&["check"], check);
     }
     if let Some(condition) = pool.role.last_resort.clone() {
-        writeln!(out, "# In an election, reads go on at these nodes.")?;
-        writeln!(
-            out,
-            "check.last_resort = {}",
-            format_value(&condition.into())
-        )?;
+        file.comment("In an election, reads go on at these nodes.");
+        file.key(&["check", "last_resort"], condition);
     }
-    Ok(())
 }
 
-fn write_offers(out: &mut fmt::Formatter<'_>, offers: &Offers) -> fmt::Result {
+fn write_offers(file: &mut Writer, offers: &Offers) {
     if let Some(path) = offers.readiness_path {
-        writeln!(
-            out,
-            "# All nodes pass {path}. With the next key, a node gets no clients while it fails that path, for\n\
-             # example after a restart. If the path needs a quorum, reads then stop in each election.\n\
-             # check.path = \"{path}\""
-        )?;
+        file.comment(&format!(
+            "All nodes pass {path}. With the next key, a node gets no clients while it fails that path, for\n\
+             example after a restart. If the path needs a quorum, reads then stop in each election."
+        ));
+        file.offer(&["check"], &toml! { path = path });
     }
-    if let Some(place) = &offers.cluster_id {
-        writeln!(
-            out,
-            "# All nodes have the same value here. If it is the ID of their cluster, turn the next key on: a\n\
-             # node that has started a cluster of its own then gets no clients.\n\
-             # identity.cluster = {}",
-            format_value(place)
-        )?;
-    }
-    Ok(())
 }
 
-fn write_role(out: &mut fmt::Formatter<'_>, role: &RolePlan) -> fmt::Result {
+fn write_role(file: &mut Writer, role: &RolePlan) {
     if role.keys.is_empty() {
-        return Ok(());
+        return;
     }
-    writeln!(out)?;
+    file.paragraph();
     for line in &role.comment {
-        writeln!(out, "# {}", printable(line))?;
+        file.comment(&printable(line));
     }
-    writeln!(out, "[pool.db.role]")?;
-    for (key, value) in &role.keys {
-        writeln!(out, "{key} = {}", format_value(value))?;
-    }
-    Ok(())
+    file.heading(&["pool", POOL, "role"]).keys(&[], &role.keys);
 }
 
-fn write_services(out: &mut fmt::Formatter<'_>, plan: &Plan) -> fmt::Result {
-    let write_port = plan.write_port;
-    let read_port = write_port + 1;
-    let any = if plan.network.is_ipv6 { "[::]" } else { "*" };
-    let vip = plan.peers.as_ref().map(|peers| match peers.vip {
-        IpAddr::V4(vip) => vip.to_string(),
-        IpAddr::V6(vip) => format!("[{vip}]"),
-    });
-    let (host, comment) = match (&vip, plan.network.reach) {
-            (Some(vip), _) => (
-                vip.as_str(),
-                "# To restrict the clients of a service, add allow = [\"NETWORK/LENGTH\"].".to_owned(),
-            ),
-            // Such servers often trust their clients, and the proxy would be one of them.
-            (_, Reach::Loopback) => (
-                "127.0.0.1",
-                "# Only programs on this host can connect, as to the servers. * in place of 127.0.0.1\n\
-                 # admits other hosts, too: the servers then treat them as local clients."
-                    .to_owned(),
-            ),
-            _ => (any, format!("# {any} stands for all addresses of this host.")),
-        };
-    let route = match plan.pool.system.init.forwards_writes {
+fn write_services(file: &mut Writer, plan: &Plan) {
+    let (host, write_comment) = describe_host(plan);
+    let write_route = match plan.pool.system.init.forwards_writes {
         true => Route::LeaderFirst,
         false => Route::Leader,
     };
-    let path = match plan.network.reach {
-        Reach::Ethernet if plan.peers.as_ref().is_some_and(|peers| peers.is_vip_apart) => {
-            "# The servers are in another network than the VIP, and may have no route to it. The proxy's\n\
-                 # connections end when the VIP moves. To keep them, remove this key. Without such a route, or with\n\
-                 # a stateful firewall on it, also set snat.address to a free address in the servers' network,\n\
-                 # and name the NICs of both networks in `interface`.\n\
-                 mode = \"proxy\"\n"
-        }
-        Reach::Ethernet => {
-            "# Clients on this host also wait or get another server if theirs fails. That costs about 60 µs\n\
-                 # per request, as with HAProxy, and their connections end if the agent crashes.\n\
-                 local_clients = \"proxy\"\n"
-        }
-        Reach::Proxy | Reach::Loopback => "mode = \"proxy\"\n",
-    };
     let (read_route, read_comment) = describe_reads(&plan.pool);
-    write!(
-        out,
-        "\n{comment}\n\
-             [service.write]\n\
-             listen = \"{host}:{write_port}\"\n\
-             pool = \"db\"\n\
-             route = \"{route}\"\n\
-             {path}\n\
-             {read_comment}\n\
-             [service.read]\n\
-             listen = \"{host}:{read_port}\"\n\
-             pool = \"db\"\n\
-             route = \"{read_route}\"\n\
-             {path}"
+    let (path, path_comment) = describe_path(plan);
+    for (name, port, route, comment) in [
+        ("write", plan.write_port, write_route, write_comment),
+        ("read", plan.write_port + 1, read_route, read_comment),
+    ] {
+        let servers = ServiceKeys {
+            pool: Some(POOL.into()),
+            route: Some(route),
+            ..ServiceKeys::default()
+        };
+        file.paragraph()
+            .comment(&comment)
+            .heading(&["service", name]);
+        file.key(&["listen"], format!("{host}:{port}"));
+        file.keys(&[], &servers);
+        match Vec::from_iter(plan.allowed_clients().iter().map(ToString::to_string)).as_slice() {
+            [] => {}
+            [single] => _ = file.key(&["allow"], single.as_str()),
+            several => _ = file.key(&["allow"], several.to_vec()),
+        }
+        file.comment(path_comment).keys(&[], &path);
+    }
+}
+
+/// Returns the address in `listen`, and the comment about it.
+fn describe_host(plan: &Plan) -> (String, String) {
+    if let Some(peers) = &plan.peers {
+        let vip = match peers.vip {
+            IpAddr::V4(vip) => vip.to_string(),
+            IpAddr::V6(vip) => format!("[{vip}]"),
+        };
+        let comment = "`allow` restricts the clients of a service, as in allow = [\"private\", \"NETWORK/LENGTH\"].";
+        return (vip, comment.to_owned());
+    }
+    // Such servers often trust their clients, and the proxy would be one of them.
+    if plan.network.reach == Reach::Loopback {
+        let comment = "Only programs on this host can connect, as to the servers. * in place of 127.0.0.1\n\
+                       admits other hosts, too: the servers then treat them as local clients.";
+        return ("127.0.0.1".to_owned(), comment.to_owned());
+    }
+    let any = if plan.network.is_ipv6 { "[::]" } else { "*" };
+    (
+        any.to_owned(),
+        format!("{any} stands for all addresses of this host."),
     )
+}
+
+/// Returns the keys that select the data path, and the comment above them.
+fn describe_path(plan: &Plan) -> (ServiceKeys, &'static str) {
+    let proxy = ServiceKeys {
+        mode: Some(Mode::Proxy),
+        ..ServiceKeys::default()
+    };
+    match plan.network.reach {
+        Reach::Ethernet if plan.peers.as_ref().is_some_and(|peers| peers.is_vip_apart) => (
+            proxy,
+            "The servers are in another network than the VIP, and may have no route to it. The proxy's\n\
+             connections end when the VIP moves. To keep them, remove this key. Without such a route, or with\n\
+             a stateful firewall on it, also set snat.address to a free address in the servers' network,\n\
+             and name the NICs of both networks in `interface`.",
+        ),
+        Reach::Ethernet => (ServiceKeys::default(), ""),
+        Reach::Proxy | Reach::Loopback => (proxy, ""),
+    }
 }
 
 /// Returns the route of the read service, and the comment above it.
 fn describe_reads(pool: &PoolPlan) -> (Route, String) {
     if pool.access.reads == Some(Reads::Leader) {
-        let comment = "# Only the leader. route = \"replicas-first\" spreads the reads, which can then be stale.";
+        let comment = "Only the leader. route = \"replicas-first\" spreads the reads, which can then be stale.";
         return (Route::Leader, comment.to_owned());
     }
-    let mut comment = "# The replicas, or the leader if no replica is UP.".to_owned();
+    let mut comment = "The replicas, or the leader if no replica is UP.".to_owned();
     if pool.system.is_generic() {
-        comment += "\n# Their data can be stale. If that harms a client, or if followers refuse reads, write route = \"leader\".";
+        comment += "\nTheir data can be stale. If that harms a client, or if followers refuse reads, write route = \"leader\".";
     }
     if pool.role.hides_cut_off {
-        comment += "\n# Nothing shows that a follower is cut off from its leader, so it would go on serving old data.\n\
-                    # To prevent that, let only current followers answer GET /replica with 200, and run `lb init` again.";
+        comment += "\nNothing shows that a follower is cut off from its leader, so it would go on serving old data.\n\
+                    To prevent that, let only current followers answer GET /replica with 200, and run `lb init` again.";
     }
     (Route::ReplicasFirst, comment)
 }
 
 #[cfg(test)]
 mod tests {
-    use lb_config::{Config, Delivery, Endpoint, LocalPath, System};
+    use lb_config::{Config, Endpoint, System};
 
     use super::*;
     use crate::cli::init::ask::{Network, WRITE_PORT};
@@ -254,6 +259,7 @@ mod tests {
                     tls: None,
                     access: AccessOptions::default(),
                     discover: None,
+                    cluster_id: None,
                     cluster_name: None,
                     role: RolePlan::default(),
                     offers: Offers::default(),
@@ -261,6 +267,7 @@ mod tests {
                 network: Network {
                     reach: Reach::Ethernet,
                     is_ipv6: true,
+                    has_private_servers: true,
                     source: None,
                     free_port: WRITE_PORT,
                 },
@@ -285,7 +292,7 @@ mod tests {
             for (name, listen) in [("write", "[fd00::100]:5000"), ("read", "[fd00::100]:5001")] {
                 let service = &config.services[name];
                 assert_eq!(service.listen.to_string(), listen);
-                assert_eq!(service.local_clients, LocalPath::Proxy);
+                assert_eq!(service.local_clients, lb_config::LocalPath::Proxy);
             }
         }
     }

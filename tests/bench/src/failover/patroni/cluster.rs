@@ -60,7 +60,8 @@ impl Cluster {
             &url,
         ]);
         etcd.args(uses_v2.then_some("--enable-v2"));
-        let etcd = third_namespace(lab).spawn(etcd, &lab.run_directory().join("etcd.log"))?;
+        let etcd =
+            third_namespace(lab).spawn_server(etcd, &lab.run_directory().join("etcd.log"))?;
         let mut nodes = Vec::new();
         for id in NODES {
             let directory = directory_of(lab, id);
@@ -228,7 +229,7 @@ fn start_patroni(lab: &Lab, id: usize) -> Result<Process> {
     command.args(["sh", "-c", "umask 077 && exec patroni patroni.yml"]);
     command.current_dir(directory_of(lab, id));
     let log = lab.run_directory().join(format!("n{id}.log"));
-    lab.node(id).spawn(command, &log)
+    lab.node(id).spawn_server(command, &log)
 }
 
 fn start_vip_manager(lab: &Lab, id: usize) -> Result<Process> {
@@ -240,7 +241,7 @@ fn start_vip_manager(lab: &Lab, id: usize) -> Result<Process> {
     command.args(["--dcs-endpoints", &etcd_url()]);
     command.args(["--interval", VIP_MANAGER_INTERVAL_MS]);
     let log = lab.run_directory().join(format!("vip-manager-n{id}.log"));
-    lab.node(id).spawn(command, &log)
+    lab.node(id).spawn_server(command, &log)
 }
 
 fn set_link(lab: &Lab, id: usize, state: &str) -> Result<()> {

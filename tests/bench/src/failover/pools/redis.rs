@@ -31,7 +31,7 @@ impl Redis {
                 server.args(["--replicaof", &first.to_string(), &PORT.to_string()]);
             }
             let log = lab.run_directory().join(format!("n{id}.log"));
-            processes.push(lab.node(id).spawn(server, &log)?);
+            processes.push(lab.node(id).spawn_server(server, &log)?);
         }
         let file = lab.data_directory().join("sentinel.conf");
         fs::write(
@@ -41,7 +41,7 @@ impl Redis {
         let mut sentinel = Command::new("redis-server");
         sentinel.arg(file).arg("--sentinel");
         let log = lab.run_directory().join("sentinel.log");
-        processes.push(third_namespace(lab).spawn(sentinel, &log)?);
+        processes.push(third_namespace(lab).spawn_server(sentinel, &log)?);
         Ok(Self { processes })
     }
 }

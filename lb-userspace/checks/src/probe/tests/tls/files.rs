@@ -27,6 +27,16 @@ fn unusable_tls_files_are_configuration_errors() {
         let Identity { certificate, key } = identity;
         write_file(path, &format!("{name}.pem"), &certificate.pem());
         write_file(path, &format!("{name}.key"), &key.serialize_pem());
+        let from_windows = format!(
+            "\u{feff}{}\u{feff}{}",
+            certificate.pem(),
+            key.serialize_pem()
+        );
+        write_file(
+            path,
+            &format!("{name}.both"),
+            &from_windows.replace('\n', "\r\n"),
+        );
     }
     authority.file(path);
     let encrypted_key =
@@ -37,6 +47,10 @@ fn unusable_tls_files_are_configuration_errors() {
     let table = [
         (
             r#"tls = { ca_file = "D/ca.pem", certificate = "D/lb.pem", key = "D/lb.key" }"#,
+            "",
+        ),
+        (
+            r#"tls = { ca_file = "D/lb.both", certificate = "D/lb.both" }"#,
             "",
         ),
         (

@@ -349,3 +349,25 @@ async fn the_certificate_has_to_match_the_host_name() {
         assert_eq!(report.outcome.code().word(), code, "{report:?}");
     }
 }
+
+#[tokio::test]
+async fn the_header_host_has_the_name_of_the_handshake() {
+    let directory = tempdir().unwrap();
+    let authority = Authority::new("ours");
+    let certificate = authority.issue(&["db1.example.com", "kv.example.com", "127.0.0.1"]);
+    for (host, server_name, expected) in [
+        (None, None, "127.0.0.1"),
+        (Some("db1.example.com.:443"), None, "db1.example.com"),
+        (None, Some("kv.example.com"), "kv.example.com"),
+    ] {
+        let server = start_tls_server(&certificate, None, OK_RESPONSE).await;
+        let mut tls = trust_ca_file(authority.file(directory.path()));
+        tls.server_name = server_name.map(Into::into);
+        let mut pool = tls_pool(server.address, tls);
+        pool.servers[0].host = host.map(|host| Host::parse(host).unwrap());
+        check(&pool).await;
+        let request = server.requests.lock().unwrap().remove(0);
+        let line = format!("Host: {expected}:{}\r\n", server.address.port());
+        assert!(request.contains(&line), "{request}");
+    }
+}

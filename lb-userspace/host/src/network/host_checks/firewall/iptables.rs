@@ -71,7 +71,6 @@ fn add_line(table: &mut Table, line: &str) {
             let chain = Chain {
                 hook: values::hook(name).filter(|_| policy != "-"),
                 is_nat: table.name.ends_with(" nat"),
-                drops_by_default: policy == "DROP",
                 rules: Vec::new(),
             };
             table.chains.insert(name.to_owned(), chain);
@@ -116,7 +115,12 @@ fn parse_rule(words: &[String], chain: &str, table: &Table) -> Vec<Rule> {
     conditions.retain(|condition| condition.test != Test::Constant(!condition.is_negated));
     let effect = match value_of("-j") {
         Some(target) if table.chains.contains_key(target) => Some(Effect::Jump(target.to_owned())),
-        Some(target) => values::target_effect(target),
+        Some(target) => values::target_effect(target).map(|effect| match effect {
+            Effect::Mark(any) => {
+                Effect::Mark(value_of("--set-xmark").and_then(parse_mark).unwrap_or(any))
+            }
+            other => other,
+        }),
         None => value_of("-g").map(|target| Effect::Goto(target.to_owned())),
     };
     let counts = match effect {
@@ -125,7 +129,7 @@ fn parse_rule(words: &[String], chain: &str, table: &Table) -> Vec<Rule> {
         }
         // `lb` clamps the MSS to the path's MTU itself.
         Some(Effect::Change(RuleKind::Mss)) => value_of("--set-mss").is_some(),
-        Some(Effect::Change(RuleKind::Mark)) => {
+        Some(Effect::Mark(_)) => {
             // A mark that is only cleared or copied comes from another rule.
             let sets_mark = value_of("--set-xmark").is_some_and(|mark| !is_zero(mark))
                 || value_of("-j") == Some("HMARK");
@@ -188,7 +192,16 @@ fn parse_test(argument: &Argument<'_>) -> Option<Test> {
 
 /// Returns true if the value in `VALUE/MASK` is 0.
 fn is_zero(mark: &str) -> bool {
-    matches!(mark.split('/').next(), Some("0x0" | "0"))
+    parse_mark(mark) == Some(0)
+}
+
+/// Returns the value in `VALUE/MASK`.
+fn parse_mark(mark: &str) -> Option<u32> {
+    let value = mark.split('/').next()?;
+    match value.strip_prefix("0x") {
+        Some(digits) => u32::from_str_radix(digits, 16).ok(),
+        None => value.parse().ok(),
+    }
 }
 
 fn parse_ports(text: &str) -> Option<(u128, u128)> {

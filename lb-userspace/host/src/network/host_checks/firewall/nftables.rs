@@ -41,7 +41,6 @@ struct Object<'a> {
     name: String,
     chain: String,
     hook: String,
-    policy: String,
     r#type: Value,
     expr: Vec<Value>,
     #[serde(borrow)]
@@ -74,7 +73,6 @@ pub(super) fn parse(text: &str, is_read_by_iptables: &dyn Fn(&str) -> bool) -> O
         let chain = table.chains.entry(object.name).or_default();
         chain.hook = values::hook(&object.hook);
         chain.is_nat = object.r#type == "nat";
-        chain.drops_by_default = object.policy == "drop";
     }
     for json in entries.iter().filter_map(|entry| entry.map) {
         let object = Object::parse(json)?;
@@ -101,7 +99,7 @@ pub(super) fn parse(text: &str, is_read_by_iptables: &dyn Fn(&str) -> bool) -> O
         if values::is_of_plugin(&object.table) || values::is_of_plugin(&object.chain) {
             parser
                 .rules
-                .retain(|rule| rule.effect != Effect::Change(RuleKind::Mark));
+                .retain(|rule| !matches!(rule.effect, Effect::Mark(_)));
         }
         let chain = table.chains.entry(object.chain).or_default();
         chain.rules.extend(parser.rules);
@@ -187,8 +185,8 @@ impl RuleParser<'_> {
             }
         };
         match effect {
-            Some(Effect::Change(_)) if self.is_read_by_iptables => {}
-            Some(change @ Effect::Change(_)) => self.add_doubtful(change),
+            Some(Effect::Change(_) | Effect::Mark(_)) if self.is_read_by_iptables => {}
+            Some(change @ (Effect::Change(_) | Effect::Mark(_))) => self.add_doubtful(change),
             Some(verdict) => self.add(verdict),
             None => {}
         }
@@ -210,12 +208,12 @@ impl RuleParser<'_> {
     fn add_assignment(&mut self, key: &Value, value: &Value) {
         for (conditions, value) in self.cases(value) {
             // A mark that is only cleared or copied comes from another rule.
-            let sets_mark = matches::is_mark(key) && value_without_mark(value) != Some(0);
+            let bits = value_without_mark(value).map_or(u32::MAX, |bits| bits as u32);
+            let sets_mark = matches::is_mark(key) && bits != 0;
             // `lb` clamps the MSS to the path's MTU itself.
             let sets_mss = matches::is_mss(key) && value.get("rt").is_none();
             if sets_mark {
-                self.rules
-                    .push(rule(&conditions, Effect::Change(RuleKind::Mark)));
+                self.rules.push(rule(&conditions, Effect::Mark(bits)));
             } else if sets_mss {
                 self.rules
                     .push(rule(&conditions, Effect::Change(RuleKind::Mss)));

@@ -62,7 +62,7 @@ impl Host for FakeHost {
 fn summarize(ruleset: &Ruleset) -> String {
     let nic = |name: &str, network: &str| AttachedNic {
         name: name.to_owned(),
-        networks: [network.parse().unwrap()].into(),
+        addresses: [network.parse().unwrap()].into(),
     };
     let rules = HostRules {
         firewall: Arc::clone(&ruleset.tables),
@@ -218,16 +218,6 @@ fn rules_for_ipv6_do_not_apply_to_ipv4() {
         .read();
     assert_eq!(ruleset.tables.len(), 1);
     assert_eq!(summarize(&ruleset), "");
-}
-
-#[test]
-fn only_rules_that_can_block_input_are_a_firewall() {
-    let blocks = |rules| read_iptables("filter", rules).filters_input;
-    assert!(blocks("INPUT -p tcp -j a; a -s 192.0.2.1/32 -j REJECT"));
-    assert!(!blocks("FORWARD -j a; a -j DROP"));
-    assert!(!blocks("INPUT -m comment --comment DROP -j a; a -j a"));
-    let host = FakeHost::default().with_iptables_nft("*filter\n:INPUT DROP [0:0]\nCOMMIT");
-    assert!(host.read().filters_input);
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub(super) fn target_effect(name: &str) -> Option<Effect> {
         "SNAT" => Effect::Change(RuleKind::Snat),
         "TCPMSS" => Effect::Change(RuleKind::Mss),
         "SYNPROXY" => Effect::Change(RuleKind::Synproxy),
-        "MARK" | "CONNMARK" | "HMARK" => Effect::Change(RuleKind::Mark),
+        "MARK" | "CONNMARK" | "HMARK" => Effect::Mark(u32::MAX),
         _ => return None,
     })
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use lb_config::ServiceName;
 use serde::Serialize;
 
-use super::page_state::{Load, to_json};
+use super::page_state::{Load, Usage, to_json};
 
 /// Time span of the total load.
 const SPAN: Duration = Duration::from_mins(5);
@@ -95,12 +95,12 @@ pub(super) struct ServiceTrends {
     at: VecDeque<u64>,
     /// New connections per second of each service. The lists end at the last point in `at`. Missing
     /// values and missing services are 0.
-    opened: BTreeMap<ServiceName, VecDeque<u32>>,
+    opened: BTreeMap<ServiceName, VecDeque<f32>>,
 }
 
 impl ServiceTrends {
     /// Adds the load at a point in Unix time, and removes old points.
-    pub(super) fn add(&mut self, at: u64, services: &BTreeMap<ServiceName, Load>) {
+    pub(super) fn add(&mut self, at: u64, services: &BTreeMap<ServiceName, Usage>) {
         while self
             .at
             .front()
@@ -114,11 +114,11 @@ impl ServiceTrends {
             .is_none_or(|&last| differs_by_more_than(last, at, STEP))
         {
             self.at.push_back(at);
-            for (name, load) in services {
-                let opened = u32::try_from(load.opened).unwrap_or(u32::MAX);
+            for (name, usage) in services {
+                let opened = usage.load.opened as f32;
                 match self.opened.get_mut(name) {
                     Some(trend) => trend.push_back(opened),
-                    None if opened == 0 => {}
+                    None if opened == 0.0 => {}
                     None => drop(self.opened.insert(name.clone(), [opened].into())),
                 }
             }
@@ -126,7 +126,7 @@ impl ServiceTrends {
         let point_count = self.at.len();
         self.opened.retain(|name, trend| {
             trend.drain(..trend.len().saturating_sub(point_count));
-            services.contains_key(name) && trend.iter().any(|&opened| opened > 0)
+            services.contains_key(name) && trend.iter().any(|&opened| opened > 0.0)
         });
     }
 }
@@ -160,8 +160,8 @@ mod tests {
     fn a_day_has_an_average_for_each_minute() {
         const START: u64 = 1_000_000 * MINUTE_MS;
         let mut history = MinuteHistory::default();
-        let load = |opened| Load {
-            opened,
+        let load = |opened: u64| Load {
+            opened: opened as f64 / 100.0,
             ..Load::default()
         };
         for second in (0..2 * 24 * 3600).step_by(10) {
@@ -170,8 +170,8 @@ mod tests {
         assert_eq!(history.0.len(), 1440);
         history.add(START + 2 * 24 * 3600 * 1000, load(7));
         let points: Vec<serde_json::Value> = serde_json::from_str(&history.to_json()).unwrap();
-        assert_eq!(points[0]["opened"], 25);
-        assert_eq!(points.last().unwrap()["opened"], 7);
+        assert_eq!(points[0]["opened"], 0.25);
+        assert_eq!(points.last().unwrap()["opened"], 0.07);
         // The clock is set back.
         history.add(1000, load(1));
         assert_eq!(history.0.len(), 1);
@@ -182,9 +182,10 @@ mod tests {
         let (busy, late, idle) = ("busy".into(), "late".into(), "idle".into());
         let mut trends = ServiceTrends::default();
         let mut add = |second: u64, opened: [u64; 3]| {
-            let loads = opened.map(|opened| Load {
-                opened,
-                ..Load::default()
+            let loads = opened.map(|opened| {
+                let mut usage = Usage::default();
+                usage.load.opened = opened as f64;
+                usage
             });
             let services = [&busy, &late, &idle]
                 .into_iter()
@@ -199,9 +200,9 @@ mod tests {
         }
         let found = add(100, [100, 7, 0]);
         assert_eq!(found.at.len(), 61);
-        let expected: Vec<u32> = (40..=100).collect();
+        let expected: Vec<f32> = (40..=100_u8).map(f32::from).collect();
         assert_eq!(found.opened[&busy], expected);
-        assert_eq!(found.opened[&late], [7]);
+        assert_eq!(found.opened[&late], [7.0]);
         assert!(!found.opened.contains_key(&idle));
         // A service that has become idle is removed.
         for second in 101..=161 {

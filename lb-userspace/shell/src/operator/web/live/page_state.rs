@@ -13,7 +13,7 @@ use lb_api::{
     AgentEvent, CheckStatus, EventFilter, Explanation, PoolStatus, ServerState, ServerStatus,
     ServiceState, Stats, Status, TargetStats, VerdictStats,
 };
-use lb_config::{PoolName, ServerName, ServiceName};
+use lb_config::{Hook, PoolName, ServerName, ServiceName};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -86,12 +86,12 @@ pub(in crate::operator::web) fn to_json(value: &impl Serialize) -> String {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Load {
     pub(super) open: u64,
-    pub(super) opened: u64,
-    pub(super) refused: u64,
+    pub(super) opened: f64,
+    pub(super) refused: f64,
     #[serde(rename = "in")]
-    pub(super) incoming: u64,
+    pub(super) incoming: f64,
     #[serde(rename = "out")]
-    pub(super) outgoing: u64,
+    pub(super) outgoing: f64,
 }
 
 impl AddAssign for Load {
@@ -108,22 +108,45 @@ impl Div<u64> for Load {
     type Output = Self;
 
     fn div(self, divisor: u64) -> Self {
+        let divide = |rate| round_rate(rate / divisor as f64);
         Self {
             open: self.open / divisor,
-            opened: self.opened / divisor,
-            refused: self.refused / divisor,
-            incoming: self.incoming / divisor,
-            outgoing: self.outgoing / divisor,
+            opened: divide(self.opened),
+            refused: divide(self.refused),
+            incoming: divide(self.incoming),
+            outgoing: divide(self.outgoing),
         }
+    }
+}
+
+/// Returns a rate with a short text. One connection in a minute is still above 0.
+fn round_rate(rate: f64) -> f64 {
+    (rate * 1000.0).round() / 1000.0
+}
+
+/// The current load, and the counters of `lb stats`. They also show traffic that has ended.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(super) struct Usage {
+    #[serde(flatten)]
+    pub(super) load: Load,
+    pub(super) connections: u64,
+    pub(super) bytes: u64,
+}
+
+impl AddAssign for Usage {
+    fn add_assign(&mut self, other: Self) {
+        self.load += other.load;
+        self.connections += other.connections;
+        self.bytes += other.bytes;
     }
 }
 
 /// Load of each service, of each server, and in total.
 #[derive(Debug, Default)]
 struct Loads<'a> {
-    total: Load,
-    services: BTreeMap<ServiceName, Load>,
-    servers: BTreeMap<(&'a PoolName, &'a ServerName), Load>,
+    total: Usage,
+    services: BTreeMap<ServiceName, Usage>,
+    servers: BTreeMap<(&'a PoolName, &'a ServerName), Usage>,
 }
 
 /// Creates the page states. Rates are calculated from the difference to the previous counters.
@@ -182,13 +205,19 @@ impl PageStateBuilder {
                 ServiceState::NoTarget if service.queue.is_some() => "waiting",
                 state => state.label(stats.table.refuses),
             };
+            let is_silent = service.targets.iter().any(|target| target.is_silent);
             let fact = json!({
                 "name": service.name, "listen": service.listen, "route": service.route,
                 "pool": service.pool, "state": state, "queue": service.queue,
+                "wrong": state != ServiceState::Serving.word() || is_silent,
             });
             page_state.add(format!("service/{}", service.name), &fact);
         }
         let serves = services_by_server(status);
+        let overrides = status.overrides.iter();
+        let configured_weights: HashMap<_, _> = overrides
+            .map(|it| ((&it.pool, &it.server), it.configured_weight))
+            .collect();
         for pool in &status.pools {
             let fact = json!({
                 "name": pool.name, "leader": pool.leader, "term": pool.term,
@@ -199,9 +228,12 @@ impl PageStateBuilder {
             for server in &pool.servers {
                 let serves = serves.get(&(&pool.name, &server.name));
                 let serves = serves.map_or(&[][..], Vec::as_slice);
-                let fact = server_fact(pool, server, serves, |ago_ms| {
+                let mut fact = server_fact(pool, server, serves, |ago_ms| {
                     page_state.unix_seconds_ago(ago_ms)
                 });
+                if let Some(weight) = configured_weights.get(&(&pool.name, &server.name)) {
+                    fact["configured_weight"] = json!(weight);
+                }
                 page_state.add(format!("server/{}/{}", pool.name, server.name), &fact);
             }
         }
@@ -223,8 +255,8 @@ impl PageStateBuilder {
     fn update_history(&mut self, now: Instant, stats: &Arc<Stats>, loads: &Loads<'_>) {
         if self.last_stats.is_some() {
             let at = unix_time();
-            self.past.add(at, loads.total);
-            self.minutes.add(at, loads.total);
+            self.past.add(at, loads.total.load);
+            self.minutes.add(at, loads.total.load);
             self.trends.add(at, &loads.services);
         }
         self.last_stats = Some((now, Arc::clone(stats)));
@@ -258,8 +290,8 @@ impl PageStateBuilder {
             .map(|(at, _)| now.saturating_duration_since(*at));
         // Without previous counters, there are no rates yet.
         let rate = |current, previous| {
-            span.map_or(0, |span| {
-                lb_api::rate(previous, current, span).round() as u64
+            span.map_or(0.0, |span| {
+                round_rate(lb_api::rate(previous, current, span))
             })
         };
         let empty = Vec::new();
@@ -282,11 +314,16 @@ impl PageStateBuilder {
                 ),
                 ..Load::default()
             };
+            let usage = Usage {
+                load,
+                connections: entry.connections,
+                bytes: 0,
+            };
             *loads
                 .services
                 .entry(entry.service.without_address())
-                .or_default() += load;
-            loads.total += load;
+                .or_default() += usage;
+            loads.total += usage;
         }
         let empty = Vec::new();
         let targets = previous.map_or(&empty, |stats| &stats.targets);
@@ -303,21 +340,31 @@ impl PageStateBuilder {
                 |count: fn(&TargetStats) -> u64| previous.map_or(0, |previous| count(previous));
             let load = Load {
                 open: entry.open,
-                opened: 0,
-                refused: 0,
+                opened: 0.0,
+                refused: 0.0,
                 incoming: rate(entry.bytes_in, previous(|entry| entry.bytes_in)),
                 outgoing: rate(entry.bytes_out, previous(|entry| entry.bytes_out)),
+            };
+            let usage = Usage {
+                load,
+                connections: 0,
+                bytes: entry.bytes_in + entry.bytes_out,
             };
             *loads
                 .services
                 .entry(entry.service.without_address())
-                .or_default() += load;
-            loads.total += load;
+                .or_default() += usage;
+            loads.total += usage;
             if let Some(pool) = pools.get(&entry.service) {
-                *loads.servers.entry((pool, &entry.server)).or_default() += Load {
+                let load = Load {
                     opened: rate(entry.connections, previous(|entry| entry.connections)),
                     refused: rate(entry.refused, previous(|entry| entry.refused)),
                     ..load
+                };
+                *loads.servers.entry((pool, &entry.server)).or_default() += Usage {
+                    load,
+                    connections: entry.connections,
+                    ..usage
                 };
             }
         }
@@ -342,6 +389,7 @@ fn agent_fact(status: &Status, may_change: bool) -> Value {
     json!({
         "version": status.version, "place": status.attachment(),
         "pid": status.pid, "host": HOST.trim(), "changes": may_change,
+        "proxy_only": status.hook == Hook::None,
         "services": status.configured_services().count(), "servers": servers().count(),
         "up": servers().filter(|server| server.state == ServerState::Up).count(),
     })
@@ -381,7 +429,9 @@ fn server_fact(
     let follows = pool.is_unused_follower(server);
     let has_no_problem = (server.state == ServerState::Up || follows)
         && server.unreachable.is_none()
-        && !server.lagging;
+        && server.refusal.is_none()
+        && server.broken_paths.is_empty()
+        && !(server.lagging || server.is_full || server.is_disconnected || server.rejects_login);
     // Omit the sentences about checks from `why`. They contain ages, which change all the time, and
     // the checks have their own fields.
     let why = server
@@ -414,7 +464,6 @@ mod tests {
 
     fn snapshot(state: &str, connections: u64, bytes: u64) -> Snapshot {
         let status = json!({
-            "version": "1", "interface": "eth0", "hook": "tc", "pid": 1, "uptime_ms": 1,
             "services": [{
                 "name": "s", "listen": "10.0.0.9:80", "route": "any", "algorithm": "maglev",
                 "pool": "p", "state": "serving",
@@ -436,12 +485,12 @@ mod tests {
             }],
             "table": { "flows": 0, "flows_max": 9, "pending_max": 9 },
         });
-        let mut status: Status = serde_json::from_value(status).unwrap();
+        let mut status: Status = lb_api::sample::status(status);
         let last_check = Explanation::Check(format!("last check: {connections} ms ago"));
         status.pools[0].servers[0].why.push(last_check);
         Snapshot {
             status: Arc::new(status),
-            stats: Arc::new(serde_json::from_value(stats).unwrap()),
+            stats: Arc::new(lb_api::sample::stats(stats)),
         }
     }
 
@@ -496,25 +545,28 @@ mod tests {
         };
         let first = build(0, snapshot("UP", 1000, 5000));
         let all_facts = facts(&first.changes_since(None));
-        assert_eq!(all_facts["total"]["opened"], 0, "{all_facts:?}");
+        assert_eq!(all_facts["total"]["opened"], 0.0, "{all_facts:?}");
         assert_eq!(
             all_facts["server/p/n1"]["check"],
             "L7OK: <b>, slow: 500 ms or more"
         );
         assert_eq!(all_facts["server/p/n1"]["serves"], json!(["s"]));
 
-        let second = build(2, snapshot("UP", 1010, 5400));
+        let second = build(2, snapshot("UP", 1001, 5400));
         let changed_facts = facts(&second.changes_since(Some(&first)));
         let names: Vec<&str> = changed_facts.keys().map(String::as_str).collect();
         assert_eq!(names, ["load/p/n1", "rates/s", "total"]);
-        let load = json!({ "open": 2, "opened": 5, "refused": 0, "in": 200, "out": 0 });
+        let load = json!({
+            "open": 2, "opened": 0.5, "refused": 0.0, "in": 200.0, "out": 0.0,
+            "connections": 1001, "bytes": 5400,
+        });
         assert!(
             changed_facts.values().all(|value| *value == load),
             "{changed_facts:?}"
         );
 
         history.add(AgentEvent::new(EventKind::Agent, "it starts".to_owned()));
-        let mut third = build(3, snapshot("DOWN", 1010, 5400));
+        let mut third = build(3, snapshot("DOWN", 1001, 5400));
         third.facts.remove("service/s");
         let changes = facts(&third.changes_since(Some(&second)));
         assert_eq!(changes["service/s"], Value::Null);
@@ -538,12 +590,12 @@ mod tests {
         assert_eq!(past.len(), 1, "{first}");
         assert_eq!(
             (&past[0]["opened"], &past[0]["open"]),
-            (&10.into(), &2.into())
+            (&10.0.into(), &2.into())
         );
         assert_eq!(first["trends"]["at"][0], past[0]["at"]);
-        assert_eq!(first["trends"]["opened"], json!({ "s": [10] }));
+        assert_eq!(first["trends"]["opened"], json!({ "s": [10.0] }));
         // The rates are available at once.
-        assert_eq!(first["facts"]["total"]["opened"], 40);
+        assert_eq!(first["facts"]["total"]["opened"], 40.0);
         assert!(!page_state.changes_since(Some(&page_state)).contains("past"));
     }
 

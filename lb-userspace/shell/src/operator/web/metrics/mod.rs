@@ -81,7 +81,7 @@ impl Metrics {
         agent::write_agent(&mut response, status, stats);
         agent::write_tables(&mut response, &stats.table);
         agent::write_verdicts(&mut response, stats);
-        agent::write_peers(&mut response, status.all_peers());
+        agent::write_peers(&mut response, &status.peers);
         pools::write_pools(&mut response, status);
         pools::write_servers(&mut response, status);
         services::write_services(&mut response, status, stats);

@@ -42,7 +42,8 @@ fn full_snapshot() -> Snapshot {
     .unwrap();
     stats.services = serde_json::from_str(
         r#"[{ "service": "web", "listen": "10.0.0.100:80", "connections": 9, "refused": 4,
-              "refusals": { "no_target": 4 } }]"#,
+              "refusals": { "no_target": 4 }, "redispatched": 0,
+              "load": { "open_max": 0, "rate": 0, "rate_max": 0 } }]"#,
     )
     .unwrap();
     stats.targets = vec![target("web", "n1", 1, 100)];

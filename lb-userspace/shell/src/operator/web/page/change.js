@@ -35,10 +35,17 @@ const CHANGES = {
     effect: "The weight is its share of new connections, relative to the other servers.",
   },
 };
+const SLOW_MS = 2000;
+const SLOW = "The agent has not answered yet. If it has received the change, Cancel does not undo it.";
+const WRONG_TOKEN = "That is the wrong token.";
+// The agent has no token with other characters, and browsers cannot send some of them.
+const TOKEN_FORMAT = /^[!-~]+$/;
 const DURATION = "The change stays in effect after a restart of lb, until you change it again.";
 
 // Server and change of the open dialog.
 let request;
+// Aborts the request that has no answer yet.
+let pending;
 
 // Opens the dialog for a change of `server`.
 export function ask(server, change) {
@@ -52,6 +59,8 @@ export function ask(server, change) {
   write(refusal, "");
   show(weight, change === "weight");
   weight.querySelector("input").value = server.weight;
+  const configured = server.configured_weight;
+  write(weight.querySelector("small"), configured ? `${configured} restores the weight in the configuration.` : "");
   show(token, !sessionStorage.getItem(TOKEN));
   dialog.showModal();
 }
@@ -62,20 +71,33 @@ function show(label, shown) {
   label.querySelector("input").disabled = !shown;
 }
 
+document.getElementById("no").addEventListener("click", () => dialog.close());
+
+// A request that the browser has not sent yet must not be sent after "Cancel".
+dialog.addEventListener("close", () => {
+  pending?.abort();
+  token.querySelector("input").value = "";
+});
+
 dialog.querySelector("form").addEventListener("submit", async (event) => {
-  if (event.submitter !== yes) return;
   event.preventDefault();
   const typed = token.querySelector("input");
-  if (!token.hidden) sessionStorage.setItem(TOKEN, typed.value.trim());
+  const secret = sessionStorage.getItem(TOKEN) ?? typed.value.trim();
+  pending = new AbortController();
+  const { signal } = pending;
+  const slow = setTimeout(() => write(refusal, SLOW), SLOW_MS);
   yes.disabled = true;
-  const error = await post(body(request));
+  const error = await post(body(request), secret, signal);
   yes.disabled = false;
-  typed.value = "";
-  if (error) {
-    show(token, !sessionStorage.getItem(TOKEN));
-    write(refusal, error);
-  } else {
-    dialog.close();
+  clearTimeout(slow);
+  if (signal.aborted) return;
+  if (!error) return dialog.close();
+  write(refusal, error);
+  if (error.startsWith(WRONG_TOKEN)) {
+    sessionStorage.removeItem(TOKEN);
+    show(token, true);
+    typed.value = "";
+    typed.focus();
   }
 });
 
@@ -88,23 +110,26 @@ function body({ server, change }) {
 
 // Sends a change, as `lb set` and `lb drain` do. Returns the error or the balancers that have not
 // confirmed the change, or null.
-async function post(change) {
+async function post(change, secret, signal) {
+  if (!TOKEN_FORMAT.test(secret)) return `${WRONG_TOKEN} It has a space, or a special or invisible character.`;
   try {
     const answer = await fetch("v1/overrides", {
       method: "POST",
       headers: {
-        Authorization: `Bearer ${sessionStorage.getItem(TOKEN)}`,
+        Authorization: `Bearer ${secret}`,
         "Content-Type": "application/json",
       },
       body: JSON.stringify(change),
+      signal,
     });
+    if (answer.status === 401) return WRONG_TOKEN;
     if (answer.ok) {
+      sessionStorage.setItem(TOKEN, secret);
       const { peers = [] } = await answer.json();
       const missing = peers.filter(({ confirmed }) => !confirmed);
       const warnings = missing.map(({ address, problem }) => `${address} did not confirm: ${problem}.`);
       return warnings.length ? `The change is active on this balancer. ${warnings.join(" ")}` : null;
     }
-    if (answer.status === 401) sessionStorage.removeItem(TOKEN);
     const { error } = await answer.json();
     return error;
   } catch {

@@ -1,6 +1,6 @@
 // Line charts of the rates over time.
 
-import { quantity, slots, throughput, write } from "./text.js";
+import { quantity, rate, size, slots, throughput, write } from "./text.js";
 
 // Size of the charts in their own coordinates.
 const WIDTH = 300;
@@ -12,6 +12,8 @@ const MAX_GAP_S = 10;
 const MAX_MINUTES_GAP_S = 150;
 // Points that are older than this are averages of a minute.
 const MINUTES_FROM_S = 290;
+// Formats of the values that are no rates.
+const FORMATS = { open: quantity, connections: quantity, bytes: size };
 
 // Returns the path of a line. Each point is `[age in seconds, value]`, the oldest one first. The
 // last `span` seconds fill the `width`.
@@ -28,16 +30,16 @@ export function line(points, span, top, width = span) {
   return path;
 }
 
-// Returns the top of the scale: the first of 10, 20, 30, 50, 100 … that is not below the value.
+// Returns the top of the scale: the first of 1, 2, 3, 5, 10 … that is not below the value.
 export function ceiling(value) {
-  const unit = 10 ** Math.max(1, Math.floor(Math.log10(Math.max(value, 1))));
+  const unit = 10 ** Math.floor(Math.log10(Math.max(value, 1)));
   return unit * [1, 2, 3, 5, 10].find((step) => step * unit >= value);
 }
 
 export class Chart {
   constructor(figure) {
     this.slots = slots(figure);
-    this.format = figure.dataset.unit === "B/s" ? throughput : quantity;
+    this.format = figure.dataset.unit === "B/s" ? throughput : rate;
     this.lines = [...figure.querySelectorAll("[data-series]")];
     this.area = figure.querySelector(".area");
     this.marks = figure.querySelector(".marks");
@@ -48,7 +50,7 @@ export class Chart {
   draw(rates, leaderChanges, now, span) {
     const latest = rates[rates.length - 1];
     for (const [name, node] of Object.entries(this.slots)) {
-      if (name in latest) write(node, this.format(latest[name]));
+      if (name in latest) write(node, (FORMATS[name] ?? this.format)(latest[name]));
     }
     const names = this.lines.map((path) => path.dataset.series);
     const top = ceiling(Math.max(...rates.flatMap((point) => names.map((name) => point[name]))));

@@ -127,17 +127,20 @@ function showSummary() {
     first?.urgency ?? "well",
     first?.what ?? "No problems.",
     first?.mend ?? `${count(services, "service")} ${services === 1 ? "accepts" : "accept"} connections, and ${state}.`,
+    first?.manual,
   );
   const solved = first ? null : events.lastProblem(lastUpdate - SOLVED_PROBLEM_S * 1000);
   node("over").hidden = !solved;
   if (solved) write(node("over"), `Solved problem, reported ${age(solved.at_ms)}: ${solved.text}`);
   const others = concerns.filter((concern) => concern !== first);
   const list = node("concerns");
-  others.forEach(({ urgency, what, mend }, index) => {
+  others.forEach(({ urgency, what, mend, manual }, index) => {
     const entry = list.children[index] ?? list.appendChild(copy("concern").element);
     entry.dataset.urgency = urgency;
-    write(entry.firstElementChild, what);
-    writeProse(entry.lastElementChild, mend);
+    const [problem, fix, link] = entry.children;
+    write(problem, what);
+    writeProse(fix, mend);
+    linkToManual(link, manual);
   });
   while (list.children.length > others.length) list.lastElementChild.remove();
 }
@@ -148,10 +151,17 @@ function age(at) {
   return minutes < 1 ? "just now" : `${duration(minutes * 60)} ago`;
 }
 
-function showHeadline(urgency, what, advice) {
+// Lets a link lead to a section of the manual, or hides the link if there is no section.
+function linkToManual(link, section) {
+  link.hidden = !section;
+  if (section) link.href = `manual/${section}`;
+}
+
+function showHeadline(urgency, what, advice, section) {
   node("summary").dataset.urgency = urgency;
   write(node("headline"), what);
   writeProse(node("advice"), advice);
+  linkToManual(node("manual"), section);
   const place = agent ? `lb on ${agent.host}` : "lb";
   write(document.querySelector("title"), urgency === "well" ? place : `${what} ${place}`);
 }
@@ -161,11 +171,15 @@ function showLostConnection() {
   write(node("link"), `no data${since}`);
   document.body.className = "lost";
   node("over").hidden = true;
+  const effect = agent?.proxy_only
+    ? "If it has stopped or hangs, clients are not served. "
+    : "If it has died or hangs, the kernel still forwards packets with its last settings, also after a leader change, " +
+      "but writes only for 60 s; clients of the proxy are not served. ";
   showHeadline(
     "lost",
     "The agent does not answer.",
     `It has stopped, hangs, or cannot be reached: \`lb status\`${agent ? ` on ${agent.host}` : ""} shows which, and the next step. ` +
-      "If it has died or hangs, the kernel still forwards packets with its last settings, also after a leader change. " +
+      (agent ? effect : "") +
       `There is no new data${since}. This page reconnects by itself.`,
   );
 }

@@ -8,6 +8,7 @@ import { copy, count, describeQueue, duration, quantity, SERVICE_STATES, through
 // are selected first.
 const SHOWN = 40;
 const TREND_S = 60;
+const IDLE = { open: 0, opened: 0, connections: 0, in: 0, out: 0 };
 
 const ROUTES = {
   leader: "leader",
@@ -70,6 +71,12 @@ export function updateLoad(pool, name, load) {
 
 export function updateService(name, fact) {
   const service = services.get(name) ?? new Service();
+  // The filter also depends on the services of a pool.
+  for (const pool of [service.fact?.pool, fact?.pool]) {
+    if (pools.has(pool)) stale.add(pools.get(pool));
+  }
+  pools.get(service.fact?.pool)?.services.delete(service);
+  pools.get(fact?.pool)?.services.add(service);
   if (!fact) {
     service.element.remove();
     services.delete(name);
@@ -121,7 +128,7 @@ function insert(parent, added, all) {
 
 class Pool {
   constructor(name) {
-    Object.assign(this, copy("pool"), { name, servers: new Map(), matching: 0, all: false });
+    Object.assign(this, copy("pool"), { name, servers: new Map(), services: new Set(), matching: 0, all: false });
     this.table = this.element.querySelector(".servers");
     this.rest = this.element.querySelector(".rest");
     this.element.setAttribute("aria-label", `Pool ${name}`);
@@ -139,6 +146,7 @@ class Pool {
     write(slots.problem, fact.problem ?? "");
     write(slots.members, fact.members ? `Members ${fact.members}` : "");
     this.element.classList.toggle("leaderless", !fact.leader);
+    stale.add(this);
   }
 
   tick(now) {
@@ -181,7 +189,13 @@ class Pool {
       write(this.slots.rest, `${SHOWN} of ${count(this.matching, "server")} are shown.`);
     }
     this.rest.hidden = !isLimited;
-    this.element.hidden = rows.length === 0 && (words.length > 0 || onlyWrong.checked);
+    for (const service of this.services) service.element.hidden = onlyWrong.checked && !service.fact.wrong;
+    const shown = [...this.services].filter((service) => !service.element.hidden);
+    this.element.querySelector(".services").hidden = onlyWrong.checked && shown.length === 0;
+    const isFound = (text) => words.every((word) => `${this.name} ${text}`.toLowerCase().includes(word));
+    const hasOtherMatch = shown.some((service) => isFound(service.fact.name)) || (this.fact.problem && isFound(""));
+    this.table.hidden = rows.length === 0 && (words.length > 0 || onlyWrong.checked);
+    this.element.hidden = this.table.hidden && !hasOtherMatch;
     let current = this.table.tHead.nextElementSibling;
     for (const { element } of rows) {
       if (element === current) {
@@ -202,7 +216,7 @@ class Service {
   constructor() {
     Object.assign(this, copy("service"), { trend: [] });
     this.path = this.element.querySelector("path");
-    this.updateRates({ open: 0, opened: 0, refused: 0, in: 0, out: 0 });
+    this.updateRates(IDLE);
   }
 
   update(fact) {
@@ -217,7 +231,7 @@ class Service {
   }
 
   updateRates(rates) {
-    this.rates = rates ?? { open: 0, opened: 0, refused: 0, in: 0, out: 0 };
+    this.rates = rates ?? IDLE;
     writeLoad(this.slots, this.rates);
   }
 
@@ -270,7 +284,7 @@ class Server {
   }
 
   updateLoad(load) {
-    writeLoad(this.slots, load ?? { open: 0, opened: 0, in: 0, out: 0 });
+    writeLoad(this.slots, load ?? IDLE);
   }
 
   matches(words, pool, wrong) {
@@ -319,5 +333,6 @@ function describeCheck({ check, first }) {
 function writeLoad(slots, load) {
   write(slots.open, quantity(load.open));
   write(slots.opened, quantity(load.opened));
+  write(slots.connections, quantity(load.connections));
   write(slots.bytes, throughput(load.in + load.out));
 }

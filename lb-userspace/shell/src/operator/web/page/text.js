@@ -45,7 +45,7 @@ export function slots(element) {
   return Object.fromEntries(nodes.map((node) => [node.dataset.slot, node]));
 }
 
-// Formats a number with three digits and a unit: 7, 999, 1.24k, 18.3M.
+// Formats a number with three digits and a unit: 0.33, 7, 999, 1.24k, 18.3M.
 export function quantity(number) {
   const units = ["", "k", "M", "G", "T", "P"];
   let unit = 0;
@@ -53,14 +53,25 @@ export function quantity(number) {
     number /= 1000;
     unit += 1;
   }
-  return (unit ? number.toPrecision(3) : String(Math.round(number))) + units[unit];
+  if (unit) return number.toPrecision(3) + units[unit];
+  return String(number < 10 ? Number(number.toPrecision(2)) : Math.round(number));
+}
+
+// Formats a number of bytes.
+export function size(bytes) {
+  const shown = quantity(bytes);
+  const unit = shown.match(/[a-zA-Z]?$/)[0];
+  return `${shown.slice(0, shown.length - unit.length)} ${unit}B`;
 }
 
 // Formats bytes per second.
 export function throughput(bytes) {
-  const shown = quantity(bytes);
-  const unit = shown.match(/[a-zA-Z]?$/)[0];
-  return `${shown.slice(0, shown.length - unit.length)} ${unit}B/s`;
+  return `${size(bytes)}/s`;
+}
+
+// Formats connections per second.
+export function rate(connections) {
+  return `${quantity(connections)}/s`;
 }
 
 // Returns "1 server" or "3 servers".

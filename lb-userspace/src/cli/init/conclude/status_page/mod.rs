@@ -5,6 +5,7 @@
 
 mod claims;
 mod fields;
+mod identity;
 mod labels;
 mod offers;
 mod replicas;
@@ -41,6 +42,8 @@ const REPLICA_PATH: &str = "/replica";
 pub(super) struct Proposal {
     pub role: RolePlan,
     pub offers: Offers,
+    /// The value of `identity.cluster`, if it is not the system's.
+    pub cluster_id: Option<toml::Value>,
     /// What each node is by this rule.
     pub roles: Vec<Summary>,
     /// Why some nodes get no reads now.
@@ -64,7 +67,7 @@ pub(super) fn propose(
     let bodies = Vec::from_iter(pages.answers.iter().map(|answer| &answer.page().body[..]));
     let fields = Field::all_of(&bodies);
     let role = match target.path {
-        Some(_) => by_own_page(target, survey, pages, &fields)?,
+        Some(_) => by_own_page(target, survey, pages, &bodies, &fields)?,
         None => by_contract(pages),
     };
     let roles = pages.answers.iter().filter_map(|answer| {
@@ -80,7 +83,8 @@ pub(super) fn propose(
     Ok(Proposal {
         roles: roles.collect(),
         remark: describe_failing_nodes(pages, &role).filter(|_| target.path.is_some()),
-        offers: offers::find(pages, &fields),
+        offers: offers::find(pages),
+        cluster_id: identity::find(survey.system(), &fields),
         role,
     })
 }
@@ -108,6 +112,7 @@ fn by_own_page(
     target: &Target,
     survey: &Survey,
     pages: &Pages,
+    bodies: &[&[u8]],
     fields: &[Field],
 ) -> Result<RolePlan, Failure> {
     if survey.contact.needs_login() {
@@ -127,6 +132,7 @@ fn by_own_page(
     let seen = Observation {
         path: &pages.path,
         statuses: &pages.statuses(),
+        bodies,
         fields,
         servers: &senders(survey, pages),
         replicas: &Vec::from_iter(replicas),

@@ -16,6 +16,8 @@ const USUAL_STATUS: u16 = 503;
 const NO_ID: [i64; 2] = [0, -1];
 /// How a text says "no leader", besides these numbers.
 const NO_NAME: [&str; 4] = ["null", "nil", "none", "None"];
+/// Matches if hashicorp/raft has not heard a leader for 10 s, which allows for slow heartbeats.
+const LOST_CONTACT: &str = r#""last_contact": ?"(?:never|\d+[hm]\d[^"]*|\d{2,}[.\d]*s)""#;
 /// The spellings of Raft's word for a follower, and of its words for a node in an election.
 const SPELLINGS: [(&str, [&str; 2]); 3] = [
     ("Follower", ["Candidate", "PreCandidate"]),
@@ -77,7 +79,12 @@ pub fn follower_status_key(statuses: &[u16]) -> Table {
 }
 
 /// Returns the test for followers that say so in a word.
-pub(super) fn by_word<'a>(claim: &Claim<'a>) -> Option<ReplicaTest<'a>> {
+pub(super) fn by_word<'a>(
+    claim: &Claim<'a>,
+    current: &[&'a Field],
+    all: &[&'a Field],
+    bodies: &[&[u8]],
+) -> Option<ReplicaTest<'a>> {
     if !matches!(claim.kind, Kind::Word) {
         return None;
     }
@@ -92,11 +99,79 @@ pub(super) fn by_word<'a>(claim: &Claim<'a>) -> Option<ReplicaTest<'a>> {
     let candidates = Vec::from_iter(words.iter().flat_map(|word| as_candidates(word)));
     let candidates = Vec::from_iter(candidates.iter().map(String::as_str));
     let place = &claim.field.place;
-    Some(ReplicaTest {
-        condition: place.condition(&words),
-        last_resort: (!candidates.is_empty()).then(|| place.condition(&candidates)),
-        further_field: None,
-    })
+    let mut test = ReplicaTest::new(place.condition(&words), None);
+    let mut last_resort = place.condition(&candidates);
+    // A node without a vote never becomes a candidate, so it keeps its word while it is cut off or empty.
+    let mut others = current.iter().filter(|field| field.place != *place);
+    let stricter = others.find_map(|field| with_word_and_leader(claim, &words, field, all));
+    if let Some(stricter) = stricter.or_else(|| with_recent_contact(&test.condition, all, bodies)) {
+        test = stricter;
+        last_resort = place.condition(&[words, candidates.clone()].concat());
+        // A replica that answers with an error stays DOWN.
+        last_resort.insert("unless".to_owned(), test.condition.clone().into());
+    }
+    test.last_resort = (!candidates.is_empty()).then_some(last_resort);
+    Some(test)
+}
+
+/// Returns the test for one of `words` and a known leader, if `field` shows that.
+fn with_word_and_leader<'a>(
+    claim: &Claim<'a>,
+    words: &[&str],
+    field: &'a Field,
+    all: &[&Field],
+) -> Option<ReplicaTest<'a>> {
+    let (place, leader) = (&claim.field.place, claim.nodes[0]);
+    let no_ids = no_ids(field, leader, all);
+    // `"leader": 0` on all followers is a flag.
+    let is_name = |value: &str| {
+        let number = value.trim_end_matches(".0").parse();
+        !number.is_ok_and(|number| no_ids.contains(&number))
+            && !NO_NAME.contains(&value)
+            && !FALSE.contains(value)
+    };
+    field
+        .nodes_with(is_name)
+        .into_iter()
+        .find(|&node| node != leader)?;
+    if field.is_json() {
+        let mut other_word = place.selector();
+        other_word.insert("not_equals".to_owned(), words.to_vec().into());
+        return knows_leader(field, leader, &other_word, all);
+    }
+    let exclusion = if HAS_LEADER_KEY.contains(&field.keys) {
+        field.place.condition(&["false", "no", "0", "0.0"])
+    } else if LEADER_NAME_TEXT_KEY.contains(&field.keys) {
+        names_no_leader(field, &no_ids)
+    } else {
+        return None;
+    };
+    let mut condition = place.condition(words);
+    condition.insert("unless".to_owned(), exclusion.into());
+    Some(ReplicaTest::new(condition, Some(field)))
+}
+
+/// Returns the test for `has_word` and a recent heartbeat, if the page has the time of hashicorp/raft.
+fn with_recent_contact<'a>(
+    has_word: &Table,
+    all: &[&'a Field],
+    bodies: &[&[u8]],
+) -> Option<ReplicaTest<'a>> {
+    let is_contact =
+        |field: &&&Field| field.is_json() && field.place.name().ends_with("/last_contact");
+    let field = all.iter().find(is_contact)?;
+    // The regular expression would also find the times in a list of other nodes.
+    let count = |body| {
+        String::from_utf8_lossy(body)
+            .matches(r#""last_contact""#)
+            .count()
+    };
+    if bodies.iter().any(|body| count(body) > 1) {
+        return None;
+    }
+    let mut condition = has_word.clone();
+    condition.extend(toml! { unless = { regex = LOST_CONTACT } });
+    Some(ReplicaTest::new(condition, Some(field)))
 }
 
 /// Returns what a program with this word for followers calls its candidates.
@@ -207,7 +282,11 @@ fn names_no_leader(field: &Field, no_ids: &[i64]) -> Table {
         .iter()
         .flat_map(|id| [id.to_string(), format!("{id}.0")]);
     let numbers = Vec::from_iter(numbers);
-    let values = numbers.iter().map(String::as_str).chain(NO_NAME);
+    let values = numbers
+        .iter()
+        .map(String::as_str)
+        .chain(NO_NAME)
+        .chain([""]);
     field.place.condition(&Vec::from_iter(values))
 }
 

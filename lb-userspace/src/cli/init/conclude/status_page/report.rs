@@ -85,6 +85,10 @@ pub(super) fn quote_answers(pages: &Pages, fields: &[&Field]) -> Vec<String> {
 
 /// Returns the lines that list the fields with different values.
 pub(super) fn list_differences(answers: &[Answer], fields: &[Field]) -> Vec<String> {
+    let mut pages = answers.iter().map(Answer::page);
+    if let Some(problem) = pages.find_map(|page| page.encoding_problem.as_ref()) {
+        return vec![format!("lb cannot use the page: {problem}.")];
+    }
     // In a text, any word is a key, so a key that only one node has may be a secret.
     let is_listed = |field: &&Field| {
         field.differs() && (field.is_json() || field.nodes_with(|_| true).len() > 1)

@@ -17,6 +17,7 @@ pub(super) struct Observation<'a> {
     pub path: &'a str,
     /// One for each node that has answered.
     pub statuses: &'a [u16],
+    pub bodies: &'a [&'a [u8]],
     pub fields: &'a [Field],
     /// The nodes that have answered, and then the other servers.
     pub servers: &'a [Sender],
@@ -177,7 +178,7 @@ fn by_claim<'a>(
     all: &[&'a Field],
 ) -> Rule<'a> {
     let (path, leader) = (seen.path, claim.nodes[0]);
-    let by_word = replicas::by_word(claim);
+    let by_word = replicas::by_word(claim, current, all, seen.bodies);
     if by_word.is_none() && seen.statuses[leader] == 200 && has_replica_path(seen, leader) {
         return Rule::with_own_page(path, claim);
     }
@@ -259,10 +260,9 @@ fn denies(field: &Field, node: usize) -> bool {
 fn find_term<'a>(fields: &[&'a Field], leader: usize) -> Option<&'a Field> {
     let candidates = fields.iter().filter(|field| TERM_KEY.contains(&field.keys));
     let terms = candidates.filter_map(|&field| {
-        // Java's metrics write an integer as 7.0.
-        let text = field.value(leader)?;
-        let digits = text.strip_suffix(".0").filter(|_| !field.is_json());
-        Some((digits.unwrap_or(text).parse::<u64>().ok()?, field))
+        // Metrics write an integer as 7.0 or 1.2e+06.
+        let term = field.value(leader)?.parse::<f64>().ok()?;
+        (term >= 0.0 && term.fract() == 0.0).then_some((term as u64, field))
     });
     let (_, field) =
         terms.min_by_key(|&(term, field)| (Reverse(term), !field.keys.contains("current")))?;

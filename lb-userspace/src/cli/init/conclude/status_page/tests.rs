@@ -67,10 +67,12 @@ impl Cluster {
         let mut keys = toml! { system = "raft" };
         keys.insert("server".to_owned(), self.servers.to_vec().into());
         let servers = Pool::from_keys("p", keys.clone()).unwrap().servers;
+        let bodies = pages.each_ref().map(AsRef::as_ref);
         let seen = Observation {
             path: self.path,
             statuses: &statuses,
-            fields: &Field::all_of(&pages.each_ref().map(AsRef::as_ref)),
+            bodies: &bodies,
+            fields: &Field::all_of(&bodies),
             servers: &Vec::from_iter(servers.iter().map(Sender::of)),
             replicas: self.replicas,
             passes_any_path: false,
@@ -94,7 +96,12 @@ impl Found {
     fn check(&self, node: usize, status: u16, page: &str) -> CheckReport {
         let body = page.into();
         let interpreter = Interpreter::new(&self.pool, &self.pool.servers[node - 1]);
-        interpreter.check_pages(&[(self.path.to_owned(), Page { status, body })])
+        let page = Page {
+            status,
+            body,
+            encoding_problem: None,
+        };
+        interpreter.check_pages(&[(self.path.to_owned(), page)])
     }
 
     fn use_of(&self, node: usize, status: u16, page: &str) -> Use {
@@ -256,6 +263,77 @@ fn a_node_that_names_no_leader_is_the_last_resort() {
             );
         }
     }
+}
+
+#[test]
+fn a_word_is_not_enough_if_the_page_shows_a_missing_leader() {
+    let shapes: [(&str, &[&str]); 5] = [
+        (
+            r#"{"state":"«Leader|Follower»","last_contact":"«0|4.2s»"}"#,
+            &[
+                r#"{"state":"Follower","last_contact":"never"}"#,
+                r#"{"state": "Follower", "last_contact": "15.2s"}"#,
+                r#"{"state":"Follower","last_contact":"3m0.1s"}"#,
+                r#"{"state":"Candidate","last_contact":"1.2s"}"#,
+            ],
+        ),
+        (
+            r#"{"id":$ME,"state":"«Leader|Follower»","current_leader":$LEADER}"#,
+            &[
+                r#"{"id":2,"state":"Follower","current_leader":null}"#,
+                r#"{"id":2,"state":"Candidate","current_leader":1}"#,
+            ],
+        ),
+        (
+            r#"{"raft":{"state":"«Leader|Follower»"},"leader":{"addr":"n$LEADER:4002"}}"#,
+            &[r#"{"raft":{"state":"Follower"},"leader":{"addr":""}}"#],
+        ),
+        (
+            "state: «leader|follower»\nleader: n$LEADER\n",
+            &[
+                "state: follower\nleader: \n",
+                "state: follower\nleader: none\n",
+            ],
+        ),
+        (
+            "kv_state{state=\"«leader|follower»\"} 1\nkv_has_leader 1\n",
+            &["kv_state{state=\"follower\"} 1\nkv_has_leader 0\n"],
+        ),
+    ];
+    for (shape, without_leader) in shapes {
+        let found = expect_elections(shape);
+        for page in without_leader {
+            let keys = &found.keys;
+            assert_eq!(
+                found.use_of(2, 200, page),
+                Use::LastResort,
+                "{page}: {keys}"
+            );
+        }
+        let stopped = render(shape, 2, 1).replace("ollower", "ailed");
+        assert_eq!(found.use_of(2, 200, &stopped), Use::Down, "{stopped}");
+    }
+}
+
+#[test]
+fn a_flag_or_the_contact_of_another_node_keeps_no_reads_from_a_follower() {
+    for shape in [
+        r#"{"state":"«Leader|Follower»","leader":«1|0»}"#,
+        r#"{"state":"«Leader|Follower»","leader":«true|false»}"#,
+        "state: «leader|follower»\nleader: «yes|no»\n",
+        r#"{"state":"«Leader|Follower»","last_contact":"9ms","all":[{"last_contact":"never"},{}]}"#,
+    ] {
+        expect_elections(shape);
+    }
+}
+
+#[test]
+fn a_learner_only_gets_reads_if_it_knows_a_leader() {
+    let page = |state, leader| format!(r#"{{"state":"{state}","current_leader":{leader}}}"#);
+    let pages = ["Leader", "Follower", "Learner"].map(|state| page(state, "1"));
+    let found = USUAL.find([200; 3], pages).unwrap();
+    let uses = ["1", "null"].map(|leader| found.use_of(3, 200, &page("Learner", leader)));
+    assert_eq!(uses, [Use::Reads, Use::LastResort]);
 }
 
 #[test]

@@ -1,0 +1,89 @@
+//! `allow` and `deny`: which clients may connect to a service.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::LazyLock;
+
+use ipnet::IpNet;
+use serde::{Serialize, Serializer};
+
+use super::Access;
+
+/// The networks that the internet does not route: RFC 1918, RFC 6598, RFC 4193, link-local and loopback.
+static PRIVATE_NETWORKS: LazyLock<[IpNet; 9]> = LazyLock::new(|| {
+    let networks = [
+        "10.0.0.0/8",
+        "172.16.0.0/12",
+        "192.168.0.0/16",
+        "100.64.0.0/10",
+        "169.254.0.0/16",
+        "127.0.0.0/8",
+        "fc00::/7",
+        "fe80::/10",
+        "::1/128",
+    ];
+    networks.map(|network| network.parse().expect("the prefix is valid"))
+});
+
+/// The access rules of a service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AccessRules {
+    /// The longest matching prefix decides. All prefixes have the address family of the service.
+    pub prefixes: BTreeMap<IpNet, Access>,
+    /// True if `allow` has the word `private`. `Config::expand_private` adds its prefixes.
+    pub allows_private: bool,
+}
+
+impl AccessRules {
+    /// The word in `allow` for the private networks, and the addresses of the host and its services.
+    pub const PRIVATE: &str = "private";
+
+    /// The most prefixes that a listener needs for that word: the networks, and its own address.
+    pub(crate) const PRIVATE_COUNT: usize = 7;
+
+    /// Returns true if the address is in a private network.
+    pub fn is_private(address: IpAddr) -> bool {
+        let address = address.to_canonical();
+        PRIVATE_NETWORKS.iter().any(|it| it.contains(&address))
+    }
+
+    /// Allows the private networks and `own_addresses`, as far as they have the family of `listen`. A
+    /// prefix in `deny` stays denied.
+    pub(crate) fn add_private(
+        &mut self,
+        listen: IpAddr,
+        own_addresses: impl Iterator<Item = IpAddr>,
+    ) {
+        let public = own_addresses.filter(|&address| !Self::is_private(address));
+        for prefix in PRIVATE_NETWORKS
+            .iter()
+            .copied()
+            .chain(public.map(IpNet::from))
+        {
+            if prefix.addr().is_ipv4() == listen.is_ipv4() {
+                self.prefixes.entry(prefix).or_insert(Access::Allow);
+            }
+        }
+    }
+
+    /// Returns the access of clients that match no rule: denied if any rule allows clients, else
+    /// allowed. `None` if there are no rules.
+    pub fn default_access(&self) -> Option<Access> {
+        if self.allows_private || self.prefixes.values().any(|&it| it == Access::Allow) {
+            return Some(Access::Deny);
+        }
+        (!self.prefixes.is_empty()).then_some(Access::Allow)
+    }
+}
+
+impl Serialize for AccessRules {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        let list = |wanted: Access| {
+            let word = (self.allows_private && wanted == Access::Allow).then_some(Self::PRIVATE);
+            let prefixes = self.prefixes.iter().filter(|(_, it)| **it == wanted);
+            let prefixes = prefixes.map(|(prefix, _)| prefix.to_string());
+            Vec::from_iter(word.map(str::to_owned).into_iter().chain(prefixes))
+        };
+        out.collect_map([Access::Allow, Access::Deny].map(|access| (access, list(access))))
+    }
+}
