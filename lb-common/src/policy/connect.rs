@@ -170,6 +170,36 @@ pub fn admit<A: Address, T: Sockets<A>>(
         Reason::Opened => {}
         reason => return Err(reason),
     }
+    update_affinity(tables, selecting.key.source, service, &choice, now);
+    Ok(choice.version.target)
+}
+
+/// Only selects a target that is not in `tried`, for a request on a connection that is already open.
+///
+/// # Errors
+/// The reason why the request gets no target.
+pub fn select<A: Address, T: Sockets<A>>(
+    tables: &T,
+    syn: &Segment<A>,
+    service: &Service,
+    tried: &TriedServers,
+    now: Tick,
+) -> Result<TargetId, Reason> {
+    let mut selecting = *syn;
+    selecting.key.source = identity(&syn.key, service, || tables.host_address());
+    let choice = select_free_target(tables, &selecting, service, tried, now)?;
+    update_affinity(tables, selecting.key.source, service, &choice, now);
+    Ok(choice.version.target)
+}
+
+#[inline(always)]
+fn update_affinity<A: Address, T: Selection<A>>(
+    tables: &T,
+    client: A,
+    service: &Service,
+    choice: &Choice,
+    now: Tick,
+) {
     if service.affinity_timeout != 0 {
         cold_path();
         let affinity = Affinity {
@@ -177,10 +207,8 @@ pub fn admit<A: Address, T: Sockets<A>>(
             generation: choice.version.generation,
             last_used: now,
         };
-        let client = SourceKey::new(selecting.key.source, service.id);
-        tables.set_affinity(&client, &affinity);
+        tables.set_affinity(&SourceKey::new(client, service.id), &affinity);
     }
-    Ok(choice.version.target)
 }
 
 /// Returns the target that [`admit`] would select for a new connection, for `lb trace`.

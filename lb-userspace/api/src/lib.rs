@@ -21,6 +21,7 @@ mod peer;
 mod rate;
 mod ready;
 mod rebalance;
+mod requests;
 pub mod sample;
 mod sessions;
 mod text;
@@ -53,6 +54,7 @@ pub use peer::{
 pub use rate::rate;
 pub use ready::{Fitness, Grade, Standing};
 pub use rebalance::{RebalanceRequest, RebalanceResponse, RebalancedServer};
+pub use requests::RequestCounts;
 use serde::{Deserialize, Serialize};
 pub use sessions::{BusySessions, MovingStatus, OpenWork, SessionQuery};
 pub use text::{count, printable};

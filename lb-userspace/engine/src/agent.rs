@@ -29,6 +29,7 @@ pub mod rebalance_plan;
 mod reload;
 mod removed_services;
 pub mod replication;
+mod requests;
 mod rotation;
 mod service_spec;
 mod services;

@@ -128,6 +128,9 @@ fn distribute(client: Client, event_loop: &mut EventLoop) {
     if shared.connection_count() >= shared.connections_max {
         return client.reject(shared);
     }
+    if shared.is_http(&client) {
+        return shared.serve_http(client, Vec::new());
+    }
     // Of equal ones, this is the first: the own thread.
     let mailboxes = shared.mailboxes.iter().enumerate();
     let Some((index, mailbox)) = mailboxes.min_by_key(|(_, it)| it.connections().load(Relaxed))

@@ -20,14 +20,16 @@ use lb_common::tables::verdict::Reason;
 use lb_config::Mode;
 use lb_engine::{KernelTables, NextHop, ServiceEntry, Settings, TargetEntry};
 use lb_host::process::descriptor_store;
+use lb_http::Tunnel;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use super::Listeners;
 use super::connection::{Client, Connection, Parts, Progress, Server};
-use super::policy::{Lease, Policy, Request};
+use super::policy::{Assignment, Lease, Policy, Request};
 use super::sockets::set_options;
 use super::stream::Stream;
+use super::tables::now_us;
 
 /// The description of the descriptors. They follow in this order: the listeners, for each
 /// connection the client's socket and, if it has one, the server's, and the local listeners.
@@ -231,6 +233,46 @@ impl KeptConnection {
             server,
             lease: None,
         })
+    }
+
+    /// Returns a connection of the mode `http` that is between two requests.
+    pub(super) fn of_http(client: lb_http::Client) -> Self {
+        let saved = SavedConnection {
+            request: client.addresses.into(),
+            needs_header: client.needs_header,
+            is_counted: client.is_counted,
+            accepted_us: now_us(),
+            server: None,
+            bytes: [client.pending.len() as u64, 0],
+            pending: [BASE64_STANDARD.encode(client.pending), String::new()],
+            progress: Progress::default(),
+        };
+        Self {
+            saved,
+            client: client.socket,
+            server: None,
+            lease: None,
+        }
+    }
+
+    /// Returns an upgraded connection, unless the target of its `request` is gone or was reset.
+    pub(super) fn of_tunnel(tunnel: Tunnel, request: &Lease, policy: &Arc<Policy>) -> Option<Self> {
+        let mut kept = Self::of_http(tunnel.client);
+        let (cookie, Assignment { target, server, .. }) =
+            (policy.new_cookie(), request.assignment.clone());
+        kept.lease = Some(policy.adopt(&kept.saved.request, cookie, (target, server))?);
+        let source = SocketAddr::try_from(rustix::net::getsockname(&tunnel.server).ok()?).ok()?;
+        kept.saved.server = Some(SavedServer {
+            cookie: cookie.0,
+            target: target.0,
+            address: server,
+            source,
+            handshake_us: 1,
+        });
+        kept.saved.bytes[1] = tunnel.from_server.len() as u64;
+        kept.saved.pending[1] = BASE64_STANDARD.encode(tunnel.from_server);
+        kept.server = Some(tunnel.server);
+        (!request.assignment.is_stale()).then_some(kept)
     }
 
     /// Returns the connection, with the socket options of this release.

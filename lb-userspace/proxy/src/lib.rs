@@ -9,7 +9,7 @@
 //!
 //! `worker` is a thread, which runs one `event_loop`. `acceptor` accepts. A `connection` has a `machine`
 //! without IO, whose decisions `orders` executes, and a `stream` for each direction. `waiting` is the
-//! link to the queue, and `handover` the link to the next agent.
+//! link to the queue, `handover` the link to the next agent, and `requests` the link to the mode `http`.
 
 mod acceptor;
 mod connection;
@@ -20,6 +20,7 @@ mod log;
 mod machine;
 mod orders;
 mod policy;
+mod requests;
 mod settings;
 mod socket_queues;
 mod sockets;
@@ -35,13 +36,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::{io, thread};
 
+use connection::Client;
 pub use handover::Inheritance;
+use handover::KeptConnection;
 use lb_api::{Concern, Urgency};
 use lb_common::tables::siblings::Siblings;
-use lb_config::{Config, Mode, Service, wildcard_of};
-use lb_engine::{Event, KernelTables, Op};
+use lb_config::{Config, Service, wildcard_of};
+use lb_engine::{Agent, Event, KernelTables, Op};
 use lb_host::process::descriptor_store;
 use lb_host::process::open_files::{self, ConnectionBudget};
+use lb_http::{HttpProxy, OpenRequest};
 use lb_kernel::firewall::{Detours, ListenerFilter};
 use lb_kernel::flows::{Connection, ConnectionFilter};
 use lb_kernel::quiet::QuietOrders;
@@ -49,6 +53,7 @@ use lb_kernel::sockets::ProxyHook;
 pub use log::LogBuffer;
 use parking_lot::Mutex;
 pub use policy::Policy;
+use requests::{Lender, SharedLender};
 use rustix::net::Shutdown;
 use settings::{ServiceSettings, Settings};
 pub use sockets::find_port_conflicts;
@@ -86,9 +91,27 @@ struct Shared {
     mailboxes: Vec<Mailbox>,
     /// `None` if the kernel's services have no listeners.
     detours: Option<Detours>,
+    http: HttpProxy,
+    lender: Arc<Lender>,
 }
 
 impl Shared {
+    fn is_http(&self, client: &Client) -> bool {
+        self.http.has_service(client.request.listen)
+    }
+
+    /// Gives a connection to the threads for HTTP, with the bytes that were already read.
+    fn serve_http(&self, client: Client, pending: Vec<u8>) {
+        self.http.serve(lb_http::Client {
+            vip: self.settings().vip_of(&client),
+            socket: client.socket,
+            addresses: client.request.into(),
+            pending,
+            needs_header: client.needs_header,
+            is_counted: client.is_counted,
+        });
+    }
+
     fn settings(&self) -> Arc<Settings> {
         Arc::clone(&self.settings.lock())
     }
@@ -99,7 +122,10 @@ impl Shared {
 
     fn connection_count(&self) -> usize {
         let counts = self.mailboxes.iter().map(Mailbox::connections);
-        counts.map(|count| count.load(Ordering::Relaxed)).sum()
+        counts
+            .map(|count| count.load(Ordering::Relaxed))
+            .sum::<usize>()
+            + self.http.connection_count()
     }
 
     /// Makes all connections look at the state of their target.
@@ -124,7 +150,7 @@ pub struct Proxy {
     /// The services that have no listener, and why.
     missing: BTreeMap<SocketAddr, String>,
     /// The connections of the previous agent, until the first plan is applied.
-    inherited: Vec<handover::KeptConnection>,
+    inherited: Vec<KeptConnection>,
 }
 
 impl Proxy {
@@ -148,28 +174,33 @@ impl Proxy {
         let listeners = std::mem::take(&mut inheritance.listeners);
         let inherited = inheritance.adopt(&policy);
         if let Some(hook) = &policy.hook {
-            hook.release_all_except(
-                inherited
-                    .iter()
-                    .filter_map(handover::KeptConnection::cookie),
-            )?;
+            hook.release_all_except(inherited.iter().filter_map(KeptConnection::cookie))?;
         }
         let threads = thread::available_parallelism()
             .map_or(1, NonZero::get)
             .min(THREADS_MAX);
         let budget = ConnectionBudget::get();
         let (queue, messages) = mpsc::unbounded_channel();
+        let mailboxes = (0..threads).map(|_| Mailbox::new());
+        let lender = Arc::new(Lender {
+            policy: Arc::clone(&policy),
+            queue: queue.clone(),
+            events: events.clone(),
+            log: Arc::default(),
+            mailboxes: mailboxes.collect::<io::Result<_>>()?,
+            awaited_checks: Mutex::default(),
+        });
         let shared = Arc::new(Shared {
             policy: Arc::clone(&policy),
             settings: Mutex::default(),
             connections_max: budget.proxied,
             queue,
             events,
-            log: Arc::default(),
-            mailboxes: (0..threads)
-                .map(|_| Mailbox::new())
-                .collect::<io::Result<_>>()?,
+            log: Arc::clone(&lender.log),
+            mailboxes: lender.mailboxes.clone(),
             detours,
+            http: HttpProxy::new(SharedLender(Arc::clone(&lender))),
+            lender,
         });
         let pipes = (budget.pipes / threads).min(stream::PIPES_MAX);
         let mailboxes = shared.mailboxes.iter().cloned();
@@ -204,6 +235,8 @@ impl Proxy {
         if let Some((_, why)) = missing.pop_first() {
             return Err(why);
         }
+        let started = self.shared.http.prepare(config, self.workers.len());
+        started.map_err(|error| format!("cannot start the threads for HTTP: {error}"))?;
         self.listeners.extend(opened);
         Ok(())
     }
@@ -238,12 +271,12 @@ impl Proxy {
         config: &'a Config,
     ) -> impl Iterator<Item = &'a Service> + use<'a> {
         let has_filter = self.filter.is_some();
-        let services = config.services.values();
-        services.filter(move |service| has_filter || service.mode == Mode::Proxy)
+        let services = config.listening_services();
+        services.filter(move |service| has_filter || service.mode.is_proxy())
     }
 
     fn filter_of(&self, service: &Service) -> Option<&ListenerFilter> {
-        self.filter.as_ref().filter(|_| service.mode != Mode::Proxy)
+        self.filter.as_ref().filter(|_| !service.mode.is_proxy())
     }
 
     fn listener_of(&self, listen: SocketAddr) -> Option<&Arc<TcpListener>> {
@@ -296,13 +329,14 @@ impl Proxy {
         let settings = Settings::new(config).after(&self.shared.settings.lock());
         // An inherited listener has the filter of the previous agent.
         for &Service { listen, mode, .. } in config.services.values() {
-            let is_in_kernel = mode != Mode::Proxy && !self.shared.policy.is_proxied(listen);
+            let is_in_kernel = !mode.is_proxy() && !self.shared.policy.is_proxied(listen);
             if is_in_kernel || settings.of(listen).keeps_filter {
                 self.attach_filter(listen);
             }
         }
         *self.shared.settings.lock() = Arc::new(settings);
         self.shared.policy.tables().limits = config.limits;
+        self.shared.http.configure(config);
         self.update_host(config);
     }
 
@@ -402,6 +436,14 @@ impl Proxy {
             .any(|op| matches!(op, Op::ResetConnections { .. }))
         {
             self.shared.review();
+            self.shared.http.review();
+        }
+    }
+
+    /// Must be called after each plan and tick of `agent`, for the requests of the mode `http`.
+    pub fn update_requests(&self, agent: &Agent) {
+        if self.shared.http.is_started() && self.shared.lender.update(agent) {
+            self.shared.http.review();
         }
     }
 
@@ -438,9 +480,18 @@ impl Proxy {
         if !keep {
             self.announce(&addresses, &[]);
         }
-        // One after the other, so that no thread gets a connection after it has ended.
+        // The threads for HTTP get connections from the first thread, and give upgraded ones to all. So
+        // that thread first stops accepting, and then they end in this order.
+        self.workers[0].stop_accepting();
+        let idle = self.shared.http.stop();
         let workers = self.workers.into_iter();
-        let connections: Vec<_> = workers.flat_map(|worker| worker.stop(keep)).collect();
+        let mut connections: Vec<_> = workers.flat_map(|worker| worker.stop(keep)).collect();
+        for client in idle {
+            match keep {
+                true => connections.push(KeptConnection::of_http(client)),
+                false => sockets::reset_on_close(&client.socket, false),
+            }
+        }
         let count = connections.len();
         let has_listeners = !self.listeners.is_empty() || !self.local_listeners.is_empty();
         if !keep || (count == 0 && !has_listeners) {
@@ -497,6 +548,11 @@ impl ProxyReader {
         &self.0.policy
     }
 
+    /// Returns the part for the services in the mode `http`.
+    pub fn http(&self) -> &HttpProxy {
+        &self.0.http
+    }
+
     /// Returns the counts of the connections that the proxy has taken for the kernel path.
     pub fn detours(&self) -> Option<&Detours> {
         self.0.detours.as_ref()
@@ -517,6 +573,7 @@ impl ProxyReader {
         let mailboxes = self.0.mailboxes.iter();
         mailboxes
             .filter_map(|mailbox| mailbox.visit(|event_loop| event_loop.connections_at_vips()))
+            .chain([self.0.http.connections_at_vips() as u64])
             .sum()
     }
 
@@ -526,6 +583,7 @@ impl ProxyReader {
         let mailboxes = self.0.mailboxes.iter();
         mailboxes
             .filter_map(|mailbox| mailbox.visit(|event_loop| event_loop.reset_at(address)))
+            .chain([self.0.http.reset_at(address)])
             .sum()
     }
 
@@ -535,15 +593,26 @@ impl ProxyReader {
         mailboxes
             .filter_map(|it| it.visit(|event_loop| event_loop.list()))
             .flatten()
+            .chain(self.0.http.requests().iter().map(requests::describe))
             .collect()
     }
 
     /// Resets the open connections that match `filter`, and returns them.
     pub fn reset_matching(&self, filter: &ConnectionFilter) -> Vec<Connection> {
+        let own_filter = filter.clone();
+        let matches =
+            move |it: &OpenRequest| own_filter.matches(it.service, it.target, it.addresses.client);
         let mailboxes = self.0.mailboxes.iter();
         mailboxes
             .filter_map(|it| it.visit(|event_loop| event_loop.reset_matching(filter)))
             .flatten()
+            .chain(
+                self.0
+                    .http
+                    .reset_matching(matches)
+                    .iter()
+                    .map(requests::describe),
+            )
             .collect()
     }
 

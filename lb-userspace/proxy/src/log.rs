@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lb_common::policy::connection_log::is_sampled;
 use lb_common::tables::SharedSelection as _;
@@ -34,12 +35,13 @@ pub(super) struct Record {
 
 /// The records that are not written yet.
 #[derive(Default)]
-pub struct LogBuffer(Mutex<State>);
+pub struct LogBuffer(Mutex<State>, AtomicBool);
 
 #[derive(Default)]
 struct State {
     sampling: LogSampling,
     records: VecDeque<EndedConnection>,
+    requests: VecDeque<lb_http::Record>,
     counters: LogCounters,
 }
 
@@ -48,8 +50,20 @@ impl LogBuffer {
     pub fn set_sampling(&self, sampling: LogSampling) {
         let mut state = self.0.lock();
         state.sampling = sampling;
+        self.1.store(!sampling.is_off(), Ordering::Relaxed);
         if sampling.is_off() {
-            state.records = VecDeque::new();
+            (state.records, state.requests) = Default::default();
+        }
+    }
+
+    pub(super) fn is_on(&self) -> bool {
+        self.1.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn add_request(&self, record: lb_http::Record) {
+        let mut state = self.0.lock();
+        if state.requests.len() < RECORDS_MAX {
+            state.requests.push_back(record);
         }
     }
 
@@ -88,6 +102,19 @@ impl LogBuffer {
 }
 
 impl Record {
+    /// Returns the record of a connection that is rejected now.
+    pub(super) fn refused(request: Request, reason: Reason) -> Self {
+        Self {
+            request,
+            end: EndKind::Failed,
+            reason,
+            accepted_us: now_us(),
+            bytes: [0; 2],
+            assignment: None,
+            handshake: None,
+        }
+    }
+
     fn to_entry(&self, policy: &Policy) -> EndedConnection {
         let parts = |address: Option<SocketAddr>| {
             let parts =

@@ -201,7 +201,12 @@ impl Surroundings for Orders<'_> {
             .parts
             .ticket
             .get_or_insert_with(|| Box::new(Ticket::new(&context.shared.queue, &request)));
-        ticket.join(request, tried, reason, (context.mailbox.clone(), self.key));
+        ticket.join(
+            request,
+            tried,
+            reason,
+            Some((context.mailbox.clone(), self.key)),
+        );
         self.parts.failed = None;
     }
 
@@ -214,7 +219,7 @@ impl Surroundings for Orders<'_> {
         let has_bytes = self.request_length() > 0;
         let server = self.parts.server.as_mut().ok_or(Reason::NoTarget)?;
         let assignment = &server.lease.assignment;
-        if !server.lease.is_in_kernel {
+        if !server.lease.is_in_kernel() {
             assignment.state.opened.fetch_add(1, Ordering::Relaxed);
             self.context
                 .shared

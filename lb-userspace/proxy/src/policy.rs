@@ -2,11 +2,15 @@
 //! service in the mode `proxy`, and in the kernel for all other services. So a local client that has
 //! waited counts against the same limits as the other clients of its service.
 
+mod requests;
+
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use lb_api::RequestCounts;
 use lb_common::dry_run::DryTables;
 use lb_common::policy::{connect, connection_count};
 use lb_common::tables::counters::{
@@ -93,18 +97,46 @@ impl Assignment {
 pub(super) struct Lease {
     policy: Arc<Policy>,
     pub(super) cookie: SocketCookie,
-    /// True if the kernel's tables count the connection.
-    pub(super) is_in_kernel: bool,
+    counted: Counted,
     pub(super) assignment: Assignment,
     /// How many other servers the connection may try.
     pub(super) retries: u32,
     pub(super) has_queue: bool,
 }
 
+/// Where a lease is counted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Counted {
+    InKernel,
+    InMemory,
+    /// Only for its target, in memory.
+    AsRequest,
+}
+
+impl Counted {
+    const fn of_connection(is_in_kernel: bool) -> Self {
+        if is_in_kernel {
+            Self::InKernel
+        } else {
+            Self::InMemory
+        }
+    }
+}
+
+impl Lease {
+    /// Returns true if the kernel's tables count the connection.
+    pub(super) fn is_in_kernel(&self) -> bool {
+        self.counted == Counted::InKernel
+    }
+}
+
 impl Drop for Lease {
     fn drop(&mut self) {
-        match self.policy.hook.as_ref().filter(|_| self.is_in_kernel) {
+        match self.policy.hook.as_ref().filter(|_| self.is_in_kernel()) {
             Some(hook) => hook.release(self.cookie),
+            None if self.counted == Counted::AsRequest => {
+                self.policy.tables().end_request(&self.assignment)
+            }
             None => {
                 let tables = self.policy.tables();
                 connect::release_unlogged::<Ipv4, _>(&*tables, self.cookie);
@@ -141,13 +173,17 @@ impl Policy {
         self.tables.lock()
     }
 
+    pub(super) fn new_cookie(&self) -> SocketCookie {
+        SocketCookie::of_proxy(self.next_cookie.fetch_add(1, Ordering::Relaxed))
+    }
+
     /// Selects a server that is not in `tried`.
     pub(super) fn admit(
         self: &Arc<Self>,
         request: &Request,
         tried: &TriedServers,
     ) -> Result<Lease, Refusal> {
-        let cookie = SocketCookie::of_proxy(self.next_cookie.fetch_add(1, Ordering::Relaxed));
+        let cookie = self.new_cookie();
         // A plan reaches the kernel first. Because the lock is held while the kernel selects, a reset
         // that the kernel did not know of reaches these tables later, and makes the lease stale.
         let tables = self.tables();
@@ -192,7 +228,7 @@ impl Policy {
         Ok(Lease {
             policy: Arc::clone(self),
             cookie,
-            is_in_kernel: hook.is_some(),
+            counted: Counted::of_connection(hook.is_some()),
             assignment,
             retries: service.options.retries(),
             has_queue,
@@ -222,7 +258,7 @@ impl Policy {
         Some(Lease {
             policy: Arc::clone(self),
             cookie,
-            is_in_kernel,
+            counted: Counted::of_connection(is_in_kernel),
             assignment,
             retries: 0,
             has_queue: false,
@@ -232,7 +268,7 @@ impl Policy {
     /// Counts a connection that the server has accepted after `handshake_us`.
     pub(super) fn count_established(&self, lease: &Lease, handshake_us: u32) {
         // The kernel has counted it when it selected the server.
-        if lease.is_in_kernel {
+        if lease.is_in_kernel() {
             return;
         }
         let Assignment {
@@ -241,6 +277,10 @@ impl Policy {
         let state = &lease.assignment.state;
         state.established.fetch_add(1, Ordering::Relaxed);
         self.count(service, Reason::Established);
+        self.add_handshake_time(target, handshake_us);
+    }
+
+    pub(super) fn add_handshake_time(&self, target: TargetId, handshake_us: u32) {
         let tables = self.tables();
         tables.set_handshake_time(target, tables.load(target).with_sample(handshake_us));
     }
@@ -357,6 +397,28 @@ impl Policy {
             counters.refused += read(&state.refused);
             counters.cut_off += read(&state.cut_off);
         }
+    }
+
+    /// Returns the requests that each target has got.
+    pub fn request_counts(&self) -> HashMap<TargetId, RequestCounts> {
+        let states = self.tables().used_states().into_iter();
+        let counts = states.map(|(id, state)| (id, state.requests.read()));
+        counts.filter(|(_, counts)| counts.total > 0).collect()
+    }
+
+    /// Returns the number of open connections that the proxy has for the service at `listen`.
+    pub fn service_connections(&self, listen: SocketAddr) -> u32 {
+        let tables = self.tables();
+        tables
+            .installed
+            .services
+            .get(&listen)
+            .map_or(0, |service| tables.service_connections(service.id))
+    }
+
+    /// Sets how long the requests of a target may go on after its next reset.
+    pub fn set_time_after_reset(&self, id: TargetId, time: Duration) {
+        *self.tables().use_state(id).time_after_reset.lock() = time;
     }
 
     /// Calls `read` with the installed tables.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use lb_common::wire::proxy_header::Version;
-use lb_config::{Change, Config, LocalPath, Mode, Service};
+use lb_config::{Change, Config, LocalPath, Service};
 use rustix::net::getsockname;
 
 use super::connection::Client;
@@ -45,8 +45,7 @@ impl Settings {
                 send_proxy: pool.and_then(|pool| pool.send_proxy).map(Into::into),
                 may_half_close: pool.is_none_or(|pool| pool.sessions.is_none()),
                 proxies_local_clients: service.local_clients == LocalPath::Proxy,
-                keeps_filter: service.mode != Mode::Proxy
-                    && !config.serves_other_interfaces(service),
+                keeps_filter: !service.mode.is_proxy() && !config.serves_other_interfaces(service),
             };
             (service.listen, settings)
         });

@@ -74,8 +74,8 @@ fn bind(address: SocketAddr, filter: Option<&ListenerFilter>) -> io::Result<Owne
 /// closed first. No client can notice this attempt.
 #[must_use]
 pub fn find_port_conflicts(config: &Config, own: &[SocketAddr]) -> Vec<String> {
-    let services = config.services.values();
-    let services = services.filter(|it| it.mode == Mode::Proxy || config.obeys_firewall());
+    let services = config.listening_services();
+    let services = services.filter(|it| it.mode.is_proxy() || config.obeys_firewall());
     let mut ports = BTreeSet::new();
     let conflicts = services.filter_map(|service| {
         let listen = service.listen;
@@ -94,7 +94,7 @@ pub(super) fn explain_listen_error(service: &Service, error: &io::Error) -> Stri
     let (name, address) = (service.name.without_address(), service.listen);
     let port = address.port();
     let bypass = match service.mode {
-        Mode::Proxy => "",
+        Mode::Proxy | Mode::Http => "",
         _ => "; to share the port, add the line firewall = \"bypass\" at the top of the file",
     };
     let why = match error.kind() {
@@ -172,9 +172,9 @@ pub(super) fn reset_on_close(socket: impl AsFd, is_reset: bool) {
 }
 
 /// Lets a socket send although its address has left this host.
-pub(super) fn allow_foreign_source(socket: &OwnedFd) {
+pub(super) fn allow_foreign_source(socket: impl AsFd) {
     // Without CAP_NET_ADMIN, the client only gets a RST from the address's new host, when it sends.
-    let _ = setsockopt(socket, IpTransparent, &true);
+    let _ = setsockopt(&socket, IpTransparent, &true);
 }
 
 /// Returns the addresses of this host that lead to the servers, at most one of each family.

@@ -7,7 +7,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
 
 use lb_common::policy::choose::free_target;
 use lb_common::tables::flow::TargetVersion;
@@ -23,10 +24,13 @@ use lb_common::tables::{Affinity, Inserted, Selection, SharedSelection, Sockets,
 use lb_config::{Access, Limits};
 use lb_engine::{KernelTables, Op};
 use lb_host::process::clock::kernel_time;
+use lb_http::RequestCounters;
 use lb_kernel::clock;
 use lb_kernel::tables::{Family, kernel_service, kernel_target, socket_address};
 use nix::time::ClockId;
 use parking_lot::Mutex;
+
+use super::policy::Assignment;
 
 /// Maximum number of client addresses with limits, and of those with affinity.
 const CLIENTS_MAX: usize = 1 << 16;
@@ -50,6 +54,12 @@ pub(super) struct TargetState {
     pub(super) refused: AtomicU64,
     pub(super) cut_off: AtomicU64,
     pub(super) resets: AtomicU64,
+    pub(super) requests: RequestCounters,
+    /// Only known for a target that has requests, and gets no new ones.
+    pub(super) is_down: AtomicBool,
+    pub(super) time_after_reset: Mutex<Duration>,
+    /// When it was last reported that the target turns requests away.
+    pub(super) reported_us: AtomicU64,
 }
 
 impl TargetState {
@@ -107,6 +117,11 @@ impl MemoryTables {
                     state.generation.fetch_add(1, Ordering::Relaxed);
                 }
             }
+            Op::SetTarget { id, target } if target.accepts => {
+                if let Some(state) = self.states.get_mut().get(id) {
+                    state.is_down.store(false, Ordering::Relaxed);
+                }
+            }
             Op::ClearTarget { id } if self.states.get_mut().remove(id).is_some() => {
                 self.loads.get_mut().remove(id);
                 // The next target with this ID begins with the first generation again.
@@ -131,6 +146,34 @@ impl MemoryTables {
     /// Returns the states of all targets that have had a connection.
     pub(super) fn used_states(&self) -> HashMap<TargetId, Arc<TargetState>> {
         self.states.borrow().clone()
+    }
+
+    /// Returns the targets that have connections or requests, but get no new ones.
+    pub(super) fn states_to_review(&self) -> Vec<(TargetId, Arc<TargetState>)> {
+        let loads = self.loads.borrow();
+        let used = loads
+            .iter()
+            .filter(|(_, load)| load.connections > 0)
+            .map(|(&id, _)| id);
+        let left = used.filter(|id| {
+            self.installed
+                .targets
+                .get(id)
+                .is_some_and(|target| !target.accepts)
+        });
+        left.map(|id| (id, self.use_state(id))).collect()
+    }
+
+    /// Counts a request as ended, unless its ID belongs to another target by now.
+    pub(super) fn end_request(&self, Assignment { target, state, .. }: &Assignment) {
+        if self
+            .states
+            .borrow()
+            .get(target)
+            .is_some_and(|present| Arc::ptr_eq(present, state))
+        {
+            self.remove_connection(*target);
+        }
     }
 
     fn change_load<T>(&self, id: TargetId, change: impl FnOnce(&mut Load) -> T) -> T {

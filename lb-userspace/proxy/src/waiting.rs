@@ -4,12 +4,14 @@
 use std::collections::HashMap;
 use std::net::{SocketAddr, SocketAddrV6};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use lb_common::tables::tried::TriedServers;
 use lb_common::tables::verdict::Reason;
 use lb_engine::queue::{Attempt, Connection, Stage};
 use lb_engine::retry::Refusal;
+use lb_http::{Choice, NoServer};
 use lb_kernel::queue::QueueReader;
 use lb_kernel::tables::mapped_address;
 use parking_lot::Mutex;
@@ -31,6 +33,8 @@ pub(super) struct Ticket {
     stage: Arc<Mutex<Stage>>,
     queue: mpsc::UnboundedSender<Message>,
     connection: Connection,
+    /// True for a request of the mode `http`.
+    is_request: bool,
     /// While the connection waits: the way of the answer, and why there is no server.
     answer: Option<(oneshot::Receiver<Result<Lease, Reason>>, Reason)>,
 }
@@ -39,7 +43,7 @@ pub(super) struct Ticket {
 struct Reply {
     sender: oneshot::Sender<Result<Lease, Reason>>,
     /// This is dropped after the sender, so that the connection finds the answer, or that none comes.
-    _alarm: Alarm,
+    _alarm: Option<Alarm>,
 }
 
 /// Wakes the connection at this place of a thread when it is dropped.
@@ -59,6 +63,7 @@ pub(super) enum Message {
 
 pub(super) struct Waiter {
     request: Request,
+    is_request: bool,
     tried: TriedServers,
     /// The time of the last message or admission.
     since: Instant,
@@ -67,6 +72,29 @@ pub(super) struct Waiter {
     stage: Arc<Mutex<Stage>>,
     /// `None` after the admission or rejection.
     reply: Option<Reply>,
+}
+
+impl Waiter {
+    fn select(&self, policy: &Arc<Policy>) -> Result<Lease, Refusal> {
+        if !self.is_request {
+            return policy.admit(&self.request, &self.tried);
+        }
+        let choice = Choice {
+            targets: self.request.listen,
+            tried: &[],
+            preferred: None,
+        };
+        policy
+            .admit_request(&self.request, choice, true)
+            .map_err(|cause| match cause {
+                NoServer::Refused(refusal) => refusal,
+                // A reload has removed these targets. The request must not wait for them.
+                NoServer::Unknown | NoServer::AllTried => Refusal {
+                    reason: Reason::NotOurs,
+                    can_wait: false,
+                },
+            })
+    }
 }
 
 impl Ticket {
@@ -78,29 +106,43 @@ impl Ticket {
                 client: request.client,
                 service: request.listen,
             },
+            is_request: false,
             answer: None,
         }
     }
 
-    /// Asks for a server. `reason` is why there is none now. The answer wakes the connection at `key`.
+    /// Returns the ticket for a request of the mode `http`. The queue must not take it for an earlier
+    /// request of the same connection, so its key has a number.
+    pub(super) fn for_request(queue: &mpsc::UnboundedSender<Message>, request: &Request) -> Self {
+        static NUMBER: AtomicU32 = AtomicU32::new(0);
+        let (mut ticket, client) = (Self::new(queue, request), request.client);
+        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        ticket.connection.client =
+            SocketAddrV6::new(mapped_address(client.ip()).into(), client.port(), number, 0).into();
+        ticket.is_request = true;
+        ticket
+    }
+
+    /// Asks for a server. `reason` is why there is none now. The answer wakes the connection at `place`.
     pub(super) fn join(
         &mut self,
         request: Request,
         tried: TriedServers,
         reason: Reason,
-        (mailbox, key): (Mailbox, usize),
+        place: Option<(Mailbox, usize)>,
     ) {
         let (sender, answer) = oneshot::channel();
         self.answer = Some((answer, reason));
         let waiter = Waiter {
             request,
+            is_request: self.is_request,
             tried,
             since: Instant::now(),
             reason,
             stage: Arc::clone(&self.stage),
             reply: Some(Reply {
                 sender,
-                _alarm: Alarm(mailbox, key),
+                _alarm: place.map(|(mailbox, key)| Alarm(mailbox, key)),
             }),
         };
         // Without the thread, the answer is an error.
@@ -115,6 +157,12 @@ impl Ticket {
             Err(TryRecvError::Empty) => None,
             Err(TryRecvError::Closed) => Some(Err(*reason)),
         }
+    }
+
+    /// Waits for the queue's answer.
+    pub(super) async fn wait(&mut self) -> Result<Lease, Reason> {
+        let (answer, reason) = self.answer.as_mut().ok_or(Reason::NoTarget)?;
+        answer.await.unwrap_or(Err(*reason))
     }
 
     /// Tells the queue that the server has accepted the connection.
@@ -233,7 +281,7 @@ impl WaitingClients {
         if waiter.tried.is_empty() || waiter.since.elapsed() >= RETRY_INTERVAL {
             waiter.tried = TriedServers::QUEUED;
         }
-        let (result, attempt) = match self.policy.admit(&waiter.request, &waiter.tried) {
+        let (result, attempt) = match waiter.select(&self.policy) {
             Ok(lease) => (Ok(lease), Attempt::Admitted),
             // The only servers that are left have refused it.
             Err(Refusal {
@@ -250,7 +298,7 @@ impl WaitingClients {
                 }
             },
         };
-        if let Some(reader) = log.filter(|_| result.is_ok()) {
+        if let Some(reader) = log.filter(|_| result.is_ok() && !waiter.is_request) {
             let (client, service) = (waiter.request.client, connection.service);
             reader.add_wait(Connection { client, service }, waited);
         }

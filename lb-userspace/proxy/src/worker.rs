@@ -19,6 +19,7 @@ use super::acceptor::Acceptor;
 use super::connection::{Client, Connection};
 use super::event_loop::{Context, EventLoop, Token};
 use super::handover::KeptConnection;
+use super::machine::End;
 use super::stream::Buffers;
 use super::tables::now_us;
 use super::{Listening, Shared};
@@ -40,6 +41,8 @@ pub(super) enum Command {
     Review,
     /// Replace the orders to close quiet connections.
     Quiet(QuietOrders),
+    /// Accept no more connections. The sender is dropped when all earlier commands are done.
+    StopAccepting(std::sync::mpsc::Sender<()>),
     /// End the thread. With true, its connections stay open.
     Stop { keep: bool },
 }
@@ -125,6 +128,13 @@ impl Worker {
         self.mailbox.send(command);
     }
 
+    /// Returns when the thread accepts no more connections.
+    pub(super) fn stop_accepting(&self) {
+        let (sender, done) = std::sync::mpsc::channel();
+        self.send(Command::StopAccepting(sender));
+        let _ = done.recv();
+    }
+
     /// Ends the thread. With `keep`, returns its connections, which stay open.
     pub(super) fn stop(self, keep: bool) -> Vec<KeptConnection> {
         self.send(Command::Stop { keep });
@@ -162,6 +172,7 @@ fn run(event_loop: &Mutex<EventLoop>, epoll: &OwnedFd) -> Vec<KeptConnection> {
         for command in commands.drain(..) {
             match command {
                 Command::Listen(listeners) => acceptor.listen(listeners, epoll),
+                Command::StopAccepting(_done) => acceptor.listen(BTreeMap::new(), epoll),
                 Command::Serve(client) => {
                     this.add(Connection::new(client, None, Default::default()))
                 }
@@ -185,7 +196,14 @@ fn run(event_loop: &Mutex<EventLoop>, epoll: &OwnedFd) -> Vec<KeptConnection> {
 
 /// It continues even if the proxy has used its share of the file descriptors.
 fn resume(connection: KeptConnection, event_loop: &mut EventLoop) {
+    let shared = &event_loop.context.shared;
     match connection.resume() {
+        Ok(Connection { mut parts, .. })
+            if parts.server.is_none() && shared.is_http(&parts.client) =>
+        {
+            let pending = std::mem::take(&mut parts.streams[End::Client].pending);
+            shared.serve_http(parts.client, pending);
+        }
         Ok(connection) => {
             event_loop
                 .context

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use lb_api::{
     Grade, PauseRequest, PauseResponse, PeerStatus, ResumeRequest, Status, path, printable,
 };
-use lb_config::{Mode, ServiceName};
+use lb_config::ServiceName;
 use serde_json::json;
 
 use super::change::parse_duration;
@@ -156,7 +156,7 @@ fn prepare(socket: &Path, status: &Status, timeout: Duration) -> Result<Successo
 /// Returns a warning if the proxy goes on accepting clients.
 fn proxy_warning(status: &Status) -> Option<String> {
     let services = status.services.iter();
-    let proxied = services.filter(|service| service.mode == Mode::Proxy);
+    let proxied = services.filter(|service| service.mode.is_proxy());
     let reachable = proxied.filter(|service| !service.listen.ip().is_loopback());
     let names = reachable.map(|service| service.name.without_address().to_string());
     let names = Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", ");
@@ -175,7 +175,7 @@ fn pause_services(
 ) -> Result<(), Failure> {
     for service in &status.services {
         let is_paused = service.resumes_in_ms.is_some() || paused.contains(&service.name);
-        if is_paused || service.mode == Mode::Proxy {
+        if is_paused || service.mode.is_proxy() {
             continue;
         }
         let request = PauseRequest {
@@ -250,7 +250,7 @@ impl Successors {
                 has_kernel_path: status
                     .services
                     .iter()
-                    .any(|service| service.mode != Mode::Proxy),
+                    .any(|service| !service.mode.is_proxy()),
             }),
         }
     }

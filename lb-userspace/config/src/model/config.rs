@@ -62,7 +62,7 @@ impl Config {
     /// Returns true if the file lets programs in other network namespaces connect directly to a server.
     pub fn steers_containers(&self) -> bool {
         let is_direct =
-            |it: &Service| it.mode != Mode::Proxy && it.local_clients == LocalPath::Connect;
+            |it: &Service| !it.mode.is_proxy() && it.local_clients == LocalPath::Connect;
         self.cgroup.cgroup().is_some() && self.services.values().any(is_direct)
     }
 
@@ -84,7 +84,7 @@ impl Config {
         self.hook == Hook::Auto
             && self.peers.is_none()
             && self.cgroup.cgroup().is_none()
-            && services.all(|service| service.mode == Mode::Proxy)
+            && services.all(|service| service.mode.is_proxy())
             && !adds_vips
     }
 
@@ -111,7 +111,7 @@ impl Config {
 
     /// Returns true if `service` also has clients behind interfaces without the kernel program.
     pub fn serves_other_interfaces(&self, service: &Service) -> bool {
-        service.mode == Mode::Proxy || self.has_default_interfaces && self.has_fallback(service)
+        service.mode.is_proxy() || self.has_default_interfaces && self.has_fallback(service)
     }
 
     /// Returns true if the proxy may take all new connections of a service of the kernel path. It would
@@ -143,7 +143,7 @@ impl Config {
     /// Returns true if only the proxy connects to the servers of the pool. The proxy reaches any
     /// address that this host reaches.
     pub fn is_proxied(&self, pool: &PoolName) -> bool {
-        let is_proxy = |service: &Service| service.mode == Mode::Proxy;
+        let is_proxy = |service: &Service| service.mode.is_proxy();
         let mut users = self
             .services
             .values()

@@ -10,7 +10,7 @@ use serde_json::Value as Json;
 
 use super::condition::{check_json_pointer, text_at};
 use super::endpoint::parse_endpoint;
-use super::{Check, Config, Endpoint, Host, Mode, Origin, Pool, Regex, RoleRequest, Server, print};
+use super::{Check, Config, Endpoint, Host, Origin, Pool, Regex, RoleRequest, Server, print};
 use crate::base::address::{check_server_ip, check_unicast};
 use crate::base::name::{PoolName, ServerName, check_name};
 use crate::words;
@@ -509,7 +509,7 @@ impl Config {
             if listen == address || service.vip() == Some(address.ip()) && !is_local {
                 return Err(format!("{} is the VIP of service {name}", address.ip()));
             }
-            if service.pool != *pool || service.mode == Mode::Proxy {
+            if service.pool != *pool || service.mode.is_proxy() {
                 continue;
             }
             if listen.is_ipv4() != address.is_ipv4() {

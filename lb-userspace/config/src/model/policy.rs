@@ -91,14 +91,34 @@ words! {
         /// The agent accepts the connection, and opens another one to the server. Works on any
         /// network path.
         Proxy = "proxy",
+        /// The agent reads HTTP requests, and selects a server for each one. The targets of such a
+        /// service have the mode `proxy`.
+        Http = "http",
     }
 }
 
 impl Mode {
+    /// Returns true if the agent accepts all connections.
+    pub const fn is_proxy(self) -> bool {
+        matches!(self, Self::Proxy | Self::Http)
+    }
+
+    /// Returns the mode that a service gets on a host without the kernel program.
+    #[must_use]
+    pub const fn without_kernel(self) -> Self {
+        if self.is_proxy() { self } else { Self::Proxy }
+    }
+
+    /// Returns the mode of a service's targets.
+    #[must_use]
+    pub const fn of_targets(self) -> Self {
+        if self.is_proxy() { Self::Proxy } else { self }
+    }
+
     /// Returns true if the port of the server may differ from that of the service.
     pub const fn translates_ports(self) -> bool {
         match self {
-            Self::Nat | Self::Local | Self::Proxy => true,
+            Self::Nat | Self::Local | Self::Proxy | Self::Http => true,
             Self::Dsr | Self::Ipip => false,
         }
     }

@@ -133,12 +133,14 @@ fn remove_unsupported_keys(table: &mut Table) {
     let is_http = has("type", "http");
     let counts_errors = has("observe", "layer4");
     let uses_one_server = has("algorithm", "first");
+    let reads_requests = has("mode", "http");
     table.retain(|key, value| match key {
         // Pools and services can have the same names as these keys.
         _ if value.is_table() => true,
         "method" | "expect_status" => has_path,
         "keep_alive" => is_http,
         "error_limit" | "error_window" | "open_time" => counts_errors,
+        "forwarded_for" => reads_requests,
         "failback" => uses_one_server,
         _ => true,
     });

@@ -49,6 +49,17 @@ pub struct Service {
     pub failback: bool,
     /// How packets are forwarded to the servers.
     pub mode: Mode,
+    /// In the mode `http`: the route of reads. `None`: that of `route`.
+    pub reads: Option<Route>,
+    /// In the mode `http`: paths whose requests are reads, whatever their method.
+    pub read_paths: Vec<String>,
+    /// In the mode `http`: paths whose requests are writes, whatever their method.
+    pub write_paths: Vec<String>,
+    /// In the mode `http`: whether the client's address is appended to `X-Forwarded-For`.
+    pub forwarded_for: bool,
+    /// In the mode `http`: how long a server may take until its answer begins. `None`: no limit.
+    #[serde(serialize_with = "print::duration")]
+    pub answer_timeout: Option<Duration>,
     /// How clients on this host reach the servers. Default `proxy`, or `connect` if there are no other
     /// clients.
     pub local_clients: LocalPath,
@@ -85,6 +96,9 @@ pub struct Service {
     /// What happens to connections to a server that no longer has the role for the route. See
     /// `ConnectionAction::default_on_change`.
     pub on_change: ConnectionAction,
+    /// The default of `on_change` for the route of `reads`.
+    #[serde(skip)]
+    pub on_change_of_reads: ConnectionAction,
     /// What happens to connections to a server that is DOWN. Default `reset`.
     /// `None`: in a cluster, it depends on why the server is DOWN; otherwise, they are reset.
     pub on_down: Option<ConnectionAction>,
@@ -120,6 +134,9 @@ impl Service {
     /// Maximum of `queue_timeout`. Clients give up earlier: Linux after about two minutes.
     pub const QUEUE_TIMEOUT_MAX: Duration = Duration::from_mins(10);
 
+    /// Default of `queue_timeout` in the mode `http`.
+    pub const HTTP_QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+
     /// Default of `max_queue`.
     pub const MAX_QUEUE: u32 = 10_000;
 
@@ -127,9 +144,10 @@ impl Service {
     /// remember this many servers that a connection has already tried.
     pub const RETRIES: u8 = 3;
 
-    /// Returns the VIP, unless the service listens on all addresses of the host.
+    /// Returns the VIP, unless the service listens on all addresses of the host, or [on none](super::Config::expand_reads).
     pub fn vip(&self) -> Option<IpAddr> {
-        Some(self.listen.ip()).filter(|ip| !self.is_wildcard && !ip.is_unspecified())
+        let is_vip = |ip: &IpAddr| !self.is_wildcard && !ip.is_unspecified() && !ip.is_multicast();
+        Some(self.listen.ip()).filter(is_vip)
     }
 
     /// Returns true if connections from `peer` must begin with a header of the PROXY protocol.

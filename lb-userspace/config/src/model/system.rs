@@ -41,6 +41,9 @@ pub struct System {
     /// Defaults for the keys of the pool's services.
     #[serde(default)]
     pub service: Table,
+    /// Further defaults for the services in the mode `http`.
+    #[serde(default)]
+    pub http: Table,
     /// Further defaults for the services with a route. The key `route` replaces that route.
     #[serde(default)]
     pub route: BTreeMap<String, Table>,

@@ -99,6 +99,7 @@ impl Systems {
             let Some((file, span)) = text("pool").and_then(|pool| pools.get(pool)) else {
                 continue;
             };
+            let for_http = file.get("http").filter(|_| text("mode") == Some("http"));
             let routes = file.get("route").map(Spanned::get_ref);
             let for_route = routes.zip(text("route"));
             let for_route = for_route.and_then(|(routes, route)| routes.get(route));
@@ -120,6 +121,7 @@ impl Systems {
                     service.remove("idle_timeout");
                 }
             }
+            add_defaults(service, for_http, span, &[]);
             add_defaults(service, defaults.as_ref(), span, &[]);
         }
     }

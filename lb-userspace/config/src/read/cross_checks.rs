@@ -75,10 +75,7 @@ impl ParsedFile<'_> {
     /// those of the proxy.
     fn check_families(&self, problems: &Problems) {
         let mut families: BTreeMap<&PoolName, (bool, &ServiceName)> = BTreeMap::new();
-        for service in self
-            .services()
-            .filter(|service| service.mode != Mode::Proxy)
-        {
+        for service in self.services().filter(|service| !service.mode.is_proxy()) {
             let (Some(listen), Some(pool)) = (service.listen.first(), &service.pool) else {
                 continue;
             };
@@ -130,7 +127,7 @@ impl ParsedFile<'_> {
                 if address.ip().is_unspecified() {
                     self.check_wildcard(service, listen, problems);
                 } else if *self.cgroup == LocalClients::None
-                    && service.mode != Mode::Proxy
+                    && !service.mode.is_proxy()
                     && let Err(reason) = check_unicast(address.ip())
                 {
                     let reason = format!("listen: {reason}, or {PROXY_FIX}");
@@ -183,7 +180,7 @@ impl ParsedFile<'_> {
         let are_clients_local = self.are_clients_local();
         let pools_with = |is_proxied: bool| -> BTreeSet<&PoolName> {
             let services = self.services();
-            let services = services.filter(|service| (service.mode == Mode::Proxy) == is_proxied);
+            let services = services.filter(|service| service.mode.is_proxy() == is_proxied);
             let pools = services.filter_map(|service| service.pool.as_ref());
             pools.map(Spanned::get_ref).collect()
         };
@@ -323,7 +320,7 @@ impl ParsedFile<'_> {
 /// before the header arrives.
 fn check_accept_proxy(service: &ParsedService, problems: &Problems) {
     if let Some(first) = service.accept_proxy.first()
-        && service.mode != Mode::Proxy
+        && !service.mode.is_proxy()
     {
         let reason = "accept_proxy: only the proxy can read the header; set mode = \"proxy\"";
         problems.report(&first.span(), reason);
@@ -340,7 +337,8 @@ fn check_pool(
     };
     let name = pool_name.get_ref();
     if let Some(pool) = pools.get(name) {
-        check_route(service.route.as_ref(), pool, problems);
+        check_route("route", service.route.as_ref(), pool, problems);
+        check_route("reads", service.reads.as_ref(), pool, problems);
         check_replica_test(service, pool, problems);
         check_servers_for(service, pool, problems);
         check_send_proxy(service, pool, &pool_name.span(), problems);
@@ -373,7 +371,7 @@ fn check_send_proxy(
     }
 }
 
-fn check_route(route: Option<&Spanned<Route>>, pool: &ParsedPool, problems: &Problems) {
+fn check_route(key: &str, route: Option<&Spanned<Route>>, pool: &ParsedPool, problems: &Problems) {
     let Some(route) = route else { return };
     match route.get_ref() {
         Route::Any => {}
@@ -384,15 +382,17 @@ fn check_route(route: Option<&Spanned<Route>>, pool: &ParsedPool, problems: &Pro
                 .as_ref()
                 .is_some_and(|role| !role.finds_replicas() && role.follower_status.is_empty()) =>
         {
-            let reason = "route: \"replicas\" would never have a server; add replica to the pool's \
-                          role, or write route = \"replicas-first\"";
+            let reason = format!(
+                "{key}: \"replicas\" would never have a server; add replica to the pool's role, or \
+                 write {key} = \"replicas-first\""
+            );
             problems.report(&route.span(), reason);
         }
         _ if pool.role_key == RoleTable::Given => {}
         route_word => {
             let name = &pool.pool.name;
             let reason = format!(
-                "route: \"{route_word}\" needs roles, but pool \"{name}\" has none; add system = \
+                "{key}: \"{route_word}\" needs roles, but pool \"{name}\" has none; add system = \
                  \"NAME\", or role = {{ leader = \"/primary\", replica = \"/replica\" }} to \
                  [pool.{name}]"
             );
@@ -402,7 +402,8 @@ fn check_route(route: Option<&Spanned<Route>>, pool: &ParsedPool, problems: &Pro
 }
 
 fn check_replica_test(service: &ParsedService, pool: &ParsedPool, problems: &Problems) {
-    let (Some(test), Some(route)) = (&service.replica, &service.route) else {
+    let route = service.reads.as_ref().or(service.route.as_ref());
+    let (Some(test), Some(route)) = (&service.replica, route) else {
         return;
     };
     let is_http = matches!(pool.pool.check.kind, CheckKind::Http { .. });
@@ -456,7 +457,7 @@ fn find_incompatible_server(
     listen: SocketAddr,
     pool: &ParsedPool,
 ) -> Option<String> {
-    if service.mode == Mode::Proxy {
+    if service.mode.is_proxy() {
         return None;
     }
     let pool_name = &pool.pool.name;

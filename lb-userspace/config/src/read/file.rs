@@ -222,9 +222,9 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     if hook == Some(Hook::None) {
         report_kernel_features(&mut fields, &cgroup);
         for parsed in services.iter_mut().flat_map(BTreeMap::values_mut) {
-            parsed.mode = Mode::Proxy;
+            parsed.mode = parsed.mode.without_kernel();
             for service in &mut parsed.services {
-                service.mode = Mode::Proxy;
+                service.mode = service.mode.without_kernel();
             }
         }
     }
@@ -294,7 +294,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
 /// Sets the default of `local_clients` for a file without an interface. Such an agent often runs in a
 /// pod, and the next pod cannot take over the connections of the proxy.
 fn connect_directly_by_default(services: &mut BTreeMap<ServiceName, ParsedService>) {
-    for parsed in services.values_mut() {
+    for parsed in services.values_mut().filter(|it| it.mode != Mode::Http) {
         for service in &mut parsed.services {
             service.local_clients = parsed.local_clients.unwrap_or(LocalPath::Connect);
         }
@@ -419,7 +419,7 @@ fn read_interfaces(fields: &mut Fields<'_>) -> Vec<String> {
 fn is_application_host(services: &BTreeMap<ServiceName, ParsedService>) -> bool {
     let is_loopback = |listen: &Spanned<SocketAddr>| listen.get_ref().ip().is_loopback();
     services.values().all(|service| match service.mode {
-        Mode::Proxy => service.listen.iter().any(is_loopback),
+        Mode::Proxy | Mode::Http => service.listen.iter().any(is_loopback),
         _ => service.listen.iter().all(is_loopback),
     })
 }

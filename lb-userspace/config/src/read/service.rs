@@ -12,7 +12,7 @@ use toml::de::DeValue;
 
 use super::listen::ServerPort;
 use super::pool::{ParsedPool, RoleTable};
-use super::{listen, role};
+use super::{http, listen, role};
 use crate::base::name::{PoolName, ServiceName};
 use crate::model::config::MAX_CONNECTIONS_RANGE;
 use crate::model::service::RULES_MAX;
@@ -48,6 +48,7 @@ pub(super) struct ParsedService {
     pub(super) server_port: Option<Spanned<ServerPort>>,
     pub(super) pool: Option<Spanned<PoolName>>,
     pub(super) route: Option<Spanned<Route>>,
+    pub(super) reads: Option<Spanned<Route>>,
     pub(super) replica: Option<Spanned<Arc<ReplicaTest>>>,
     pub(super) mode: Mode,
     pub(super) local_clients: Option<LocalPath>,
@@ -81,9 +82,10 @@ pub(super) fn read(
     let route = read_route(&mut fields, parsed_pool);
     let replica = role::read_test(&mut fields, "replica");
     let replica = replica.map(|test| Spanned::new(test.span(), Arc::new(test.into_inner())));
-    let (algorithm, affinity) = read_algorithm(&mut fields);
-    let failback = read_failback(&mut fields, algorithm);
     let mode = fields.read("mode", value::word).unwrap_or_default();
+    let (algorithm, affinity) = read_algorithm(&mut fields, mode);
+    let failback = read_failback(&mut fields, algorithm);
+    let http = http::read(&mut fields, mode, parsed_pool);
     let local_clients = fields.read("local_clients", value::word);
     let proxy_fallback = fields.read("proxy_fallback", value::boolean);
     let proxies_other_family = obeys_firewall && mode == Mode::Nat && proxy_fallback != Some(false);
@@ -91,6 +93,8 @@ pub(super) fn read(
     let on_no_target = fields.read("on_no_target", value::word).unwrap_or_default();
     let on_full = fields.read("on_full", value::word).unwrap_or_default();
     let queue_timeout = fields.read("queue_timeout", value::duration(QUEUE_TIMEOUT_RANGE));
+    let queue_timeout =
+        queue_timeout.or((mode == Mode::Http).then_some(Service::HTTP_QUEUE_TIMEOUT));
     let full_queue_timeout = read_full_queue_timeout(&mut fields, queue_timeout);
     let queue_when = fields.read("queue_when", value::word).unwrap_or_default();
     let max_queue = fields.read("max_queue", value::number(MAX_QUEUE_RANGE));
@@ -112,6 +116,11 @@ pub(super) fn read(
     let has_max_lag = role.is_some_and(|role| role.max_lag.is_some());
     let has_own_max_lag = has_max_lag && parsed_pool.is_some_and(|parsed| parsed.has_own_max_lag);
     let has_sessions = parsed_pool.is_some_and(|parsed| parsed.pool.sessions.is_some());
+    let default_on_change = |route| {
+        let lag_limits = (has_max_lag, has_own_max_lag);
+        ConnectionAction::default_on_change(route, has_system || is_raft, lag_limits)
+    };
+    let reads = http.reads.as_ref().map(|route| *route.get_ref());
     let services = listen.iter().enumerate().filter_map(|(index, listen)| {
         let listen = *listen.get_ref();
         let route = *route.as_ref()?.get_ref();
@@ -134,6 +143,11 @@ pub(super) fn read(
             affinity,
             failback,
             mode: if is_proxied { Mode::Proxy } else { mode },
+            reads,
+            read_paths: http.read_paths.clone(),
+            write_paths: http.write_paths.clone(),
+            forwarded_for: http.forwarded_for,
+            answer_timeout: http.answer_timeout,
             local_clients: local_clients.unwrap_or(LocalPath::Proxy),
             proxy_fallback,
             max_connections,
@@ -156,11 +170,8 @@ pub(super) fn read(
                 .take(RULES_MAX / listener_count)
                 .map(|prefix| *prefix.get_ref())
                 .collect(),
-            on_change: on_change.unwrap_or(ConnectionAction::default_on_change(
-                route,
-                has_system || is_raft,
-                (has_max_lag, has_own_max_lag),
-            )),
+            on_change: on_change.unwrap_or(default_on_change(route)),
+            on_change_of_reads: default_on_change(reads.unwrap_or(route)),
             on_down,
             drain_timeout: drain_timeout.unwrap_or(Service::DRAIN_TIMEOUT),
             quiet_time: quiet_time.unwrap_or(match has_system || has_sessions {
@@ -182,6 +193,7 @@ pub(super) fn read(
         server_port,
         pool,
         route,
+        reads: http.reads,
         replica,
         mode,
         local_clients,
@@ -202,7 +214,7 @@ fn read_idle_timeouts(fields: &mut Fields<'_>, mode: Mode) -> (Duration, Duratio
     let default = match mode {
         // Only the timeout removes a connection that the server has closed.
         Mode::Dsr | Mode::Ipip => min,
-        Mode::Nat | Mode::Local | Mode::Proxy => Service::IDLE_TIMEOUT.max(min),
+        Mode::Nat | Mode::Local | Mode::Proxy | Mode::Http => Service::IDLE_TIMEOUT.max(min),
     };
     (timeout.unwrap_or(default), min)
 }
@@ -241,10 +253,14 @@ fn parse_quiet_time(value: &DeValue<'_>) -> Result<QuietTime, String> {
     })
 }
 
-fn read_algorithm(fields: &mut Fields<'_>) -> (Algorithm, Option<Duration>) {
+fn read_algorithm(fields: &mut Fields<'_>, mode: Mode) -> (Algorithm, Option<Duration>) {
     let algorithm = fields.read("algorithm", value::word);
     let is_invalid = algorithm.is_none() && fields.value("algorithm").is_some();
-    let algorithm = algorithm.unwrap_or_default();
+    let algorithm = algorithm.unwrap_or(match mode {
+        // A hash would send all requests of a connection to one server.
+        Mode::Http => Algorithm::RoundRobin,
+        _ => Algorithm::default(),
+    });
     let affinity = fields.read_spanned("affinity", value::duration(AFFINITY_RANGE));
     if let Some(affinity) = &affinity
         && algorithm != Algorithm::SourceHash

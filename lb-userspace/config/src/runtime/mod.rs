@@ -7,5 +7,6 @@ pub mod command_log;
 pub mod overrides;
 pub mod pauses;
 mod private_clients;
+mod reads;
 pub(crate) mod renames;
 pub(crate) mod wildcards;

@@ -8,7 +8,7 @@ use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 
 use crate::model::service::RULES_MAX;
-use crate::model::{AccessRules, Config, LocalClients, Mode, Service};
+use crate::model::{AccessRules, Config, LocalClients, Service};
 
 /// Maximum number of addresses of each family. A node of Kubernetes can have thousands.
 const WILDCARD_ADDRESSES_MAX: usize = lb_common::tables::siblings::SIBLINGS_MAX as usize - 1;
@@ -44,9 +44,9 @@ impl Config {
     /// that the tables lack. No other service, and no server on this host, may need their port.
     pub fn wildcard_sockets(&self) -> BTreeSet<SocketAddr> {
         let (mut wanted, mut taken) = (BTreeSet::new(), BTreeSet::new());
-        for service in self.services.values() {
+        for service in self.listening_services() {
             // Local programs that the file excludes must be refused, and not time out.
-            let has_proxy = service.mode == Mode::Proxy
+            let has_proxy = service.mode.is_proxy()
                 || self.has_fallback(service) && self.cgroup == LocalClients::SameNetwork;
             match service.is_wildcard && has_proxy {
                 true => wanted.insert(wildcard_of(service.listen)),
@@ -133,8 +133,7 @@ impl Config {
                 && seen.insert(*address)
         });
         let mut addresses: Vec<IpAddr> = addresses.take(room).collect();
-        if addresses.is_empty() || self.cgroup != LocalClients::None || service.mode == Mode::Proxy
-        {
+        if addresses.is_empty() || self.cgroup != LocalClients::None || service.mode.is_proxy() {
             addresses.push(match wildcard {
                 IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
                 IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),

@@ -130,6 +130,7 @@ impl Agent {
             (&it.pool, it.route, it.algorithm) == (&service.pool, service.route, service.algorithm)
         });
         let first = services.get(&service.name.without_address());
+        let first = first.filter(|_| !service.name.is_for_reads());
         first.into_iter().chain([service]).chain(equal).find_map(of)
     }
 
@@ -138,7 +139,7 @@ impl Agent {
             .first_servers
             .peers
             .get(&service.name.without_address());
-        choices.filter(|_| is_agreed(service))
+        choices.filter(|_| is_agreed(service) && !service.name.is_for_reads())
     }
 
     /// Returns the server for new connections.

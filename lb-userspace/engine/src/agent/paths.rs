@@ -189,7 +189,7 @@ impl Agent {
     /// Returns the mode in which a service gets its new connections now.
     pub(crate) fn present_mode(&self, service: &Service) -> Mode {
         match self.installed.services.get(&service.listen) {
-            Some(entry) if entry.settings.is_proxied => Mode::Proxy,
+            Some(entry) if entry.settings.is_proxied => service.mode.without_kernel(),
             _ => service.mode,
         }
     }
@@ -198,7 +198,7 @@ impl Agent {
     /// routes yet, so it believes the tables.
     pub(super) fn reaches(&self, service: &Service, server: IpAddr) -> bool {
         match self.paths.routes.get(&server) {
-            _ if service.mode == Mode::Proxy => true,
+            _ if service.mode.is_proxy() => true,
             Some(Ok(_)) => true,
             Some(Err(_)) => {
                 self.config.may_take_proxy(service) && self.paths.detoured.contains(&server)
@@ -224,7 +224,7 @@ impl Agent {
         usable: &BTreeSet<SocketAddr>,
     ) -> Mode {
         if !may_proxy_to_protect(&self.config, service) {
-            return service.mode;
+            return service.mode.of_targets();
         }
         let is_for_any_cause = self.config.may_take_proxy(service);
         if is_for_any_cause && !self.paths.lro_nics.is_empty() {
@@ -247,7 +247,7 @@ impl Agent {
         if takes_proxy {
             Mode::Proxy
         } else {
-            service.mode
+            service.mode.of_targets()
         }
     }
 
@@ -286,7 +286,7 @@ impl Agent {
         server: Option<SocketAddr>,
     ) -> impl Iterator<Item = Finding> {
         let findings = match service.mode {
-            Mode::Proxy => Vec::new(),
+            Mode::Proxy | Mode::Http => Vec::new(),
             _ => self.paths.findings(service, server),
         };
         let findings = findings.into_iter();
@@ -307,7 +307,7 @@ impl Agent {
         };
         target.mode != Mode::Proxy
             && (self.forbids_kernel_path(service, target.server)
-                || service.mode == Mode::Proxy && bypasses_ipsec())
+                || service.mode.is_proxy() && bypasses_ipsec())
     }
 
     /// Returns true if not even open connections may take the kernel path to a server.
@@ -386,7 +386,7 @@ impl Agent {
 
     fn kernel_services(&self) -> impl Iterator<Item = &Service> {
         let services = self.config.services.values();
-        services.filter(|service| service.mode != Mode::Proxy)
+        services.filter(|service| !service.mode.is_proxy())
     }
 }
 

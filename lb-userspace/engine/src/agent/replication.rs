@@ -77,7 +77,7 @@ impl Agent {
                     // The server is on the host of one of the two balancers.
                     Mode::Local => id(Mode::Nat).or_else(|| id(Mode::Dsr)),
                     Mode::Nat | Mode::Dsr => id(Mode::Local),
-                    Mode::Ipip | Mode::Proxy => None,
+                    Mode::Ipip | Mode::Proxy | Mode::Http => None,
                 });
                 let id =
                     id.ok_or("the other balancer does not have this server in the same mode")?;

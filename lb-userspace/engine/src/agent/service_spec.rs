@@ -76,7 +76,7 @@ impl Agent {
         };
         let mut servers = Vec::from_iter(servers_in(mode));
         // The other balancers may still use the kernel path, and their connections need targets here.
-        if mode != service.mode && self.config.peers.is_some() {
+        if mode != service.mode.of_targets() && self.config.peers.is_some() {
             let in_kernel = servers_in(service.mode);
             servers.extend(in_kernel.filter(|it| !self.forbids_kernel_path(service, it.server)));
         }
@@ -111,7 +111,7 @@ impl Agent {
                 rules: service.rules.default_access().or(allow_others),
                 is_proxied: mode == Mode::Proxy,
                 proxies_local_clients: service.local_clients == LocalPath::Proxy,
-                needs_agent: service.route == Route::Leader && service.mode != Mode::Proxy,
+                needs_agent: service.route == Route::Leader && !service.mode.is_proxy(),
             },
             mode,
             send_proxy: pool_config.send_proxy,

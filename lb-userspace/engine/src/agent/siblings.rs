@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use lb_common::tables::queue::ReservedIndex;
 use lb_common::tables::siblings::Siblings;
+use lb_config::wildcard_of;
 
 use crate::agent::Agent;
 
@@ -11,7 +12,24 @@ impl Agent {
     /// Returns the elements of SIBLINGS that are not 0.
     pub fn siblings(&self) -> BTreeMap<u32, Siblings> {
         let (mut wildcards, mut lists) = (BTreeMap::new(), BTreeMap::<_, Vec<u32>>::new());
-        for (wildcard, listeners) in self.config.wildcard_listeners() {
+        let mut groups = self.config.wildcard_listeners();
+        // The reads of a service in the mode `http` share the limits of servers with its writes.
+        for reads in self
+            .config
+            .services
+            .values()
+            .filter(|it| it.name.is_for_reads())
+        {
+            let Some(service) = self.config.services.get(&reads.name.without_address()) else {
+                continue;
+            };
+            let group = match service.is_wildcard {
+                true => groups.entry(wildcard_of(service.listen)).or_default(),
+                false => groups.entry(service.listen).or_insert(vec![service.listen]),
+            };
+            group.push(reads.listen);
+        }
+        for (wildcard, listeners) in groups {
             for service in listeners
                 .iter()
                 .filter_map(|it| self.installed.services.get(it))

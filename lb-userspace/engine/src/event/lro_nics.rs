@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use lb_api::{Concern, Urgency};
-use lb_config::{Config, Mode};
+use lb_config::Config;
 
 /// The names of the NICs with LRO. They are displayed as the start of a sentence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl LroNics {
         let mut services = config
             .services
             .values()
-            .filter(|it| it.mode != Mode::Proxy)
+            .filter(|it| !it.mode.is_proxy())
             .peekable();
         if self.is_empty() || services.peek().is_none() {
             return None;

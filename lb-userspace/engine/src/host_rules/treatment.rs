@@ -64,5 +64,5 @@ pub(crate) fn may_proxy_to_protect(config: &Config, service: &Service) -> bool {
 /// each must allow it.
 fn may_proxy_networks(config: &Config) -> bool {
     let mut services = config.services.values();
-    services.all(|service| service.mode == Mode::Proxy || config.has_fallback(service))
+    services.all(|service| service.mode.is_proxy() || config.has_fallback(service))
 }

@@ -25,7 +25,7 @@ impl HostNetwork {
             }
         }
         let config = config.expand_wildcards(&self.addresses);
-        config.expand_private(&self.addresses)
+        config.expand_private(&self.addresses).expand_reads()
     }
 
     /// Returns true if a wildcard of `config` cannot have all addresses.

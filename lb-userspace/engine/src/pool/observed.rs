@@ -334,7 +334,7 @@ impl Pool {
         match (self.settings.observe, failure) {
             // Clients can retransmit a SYN on purpose. That must not cause extra checks.
             (Observe::None, ClientFailure::Unanswered) => return actions,
-            (Observe::None, ClientFailure::Refused) => {}
+            (Observe::None, ClientFailure::Refused) | (_, ClientFailure::TurnedAway) => {}
             (Observe::Layer4, ClientFailure::Refused | ClientFailure::Unanswered) => {
                 let member = &mut self.members[index];
                 let circuit = std::mem::take(&mut member.circuit);

@@ -11,7 +11,7 @@ use super::nics::{Nic, Nics};
 
 /// Returns the names of the NICs. The first one gets the VIPs.
 pub async fn select(config: &Config, nics: &Nics) -> Vec<String> {
-    let services = config.services.values();
+    let services = config.listening_services();
     let wildcards = services.filter(|service| service.vip().is_none());
     let families: BTreeSet<bool> = wildcards.map(|service| service.listen.is_ipv4()).collect();
     let is_served = |address: IpAddr| is_routable(address) && families.contains(&address.is_ipv4());

@@ -56,7 +56,7 @@ struct Settings {
 impl Settings {
     fn of(config: &Config) -> Self {
         // The proxy's connections pass the host's firewall, and arrive through any interface.
-        let services = || (config.services.values()).filter(|service| service.mode != Mode::Proxy);
+        let services = || (config.services.values()).filter(|service| !service.mode.is_proxy());
         let may_collide = services().next().is_some() && !config.sends_only_from_vips();
         let ports: BTreeSet<u16> = services().map(|service| service.listen.port()).collect();
         let servers = services().flat_map(|service| {
@@ -71,8 +71,9 @@ impl Settings {
                 .filter(|service| !config.serves_other_interfaces(service))
                 .map(|service| service.listen)
                 .collect(),
-            proxied: (config.services.values())
-                .filter(|service| service.mode == Mode::Proxy)
+            proxied: config
+                .listening_services()
+                .filter(|service| service.mode.is_proxy())
                 .map(|service| service.listen)
                 .collect(),
             servers: servers

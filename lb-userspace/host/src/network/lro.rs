@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use lb_config::{Config, Hook, Mode};
+use lb_config::{Config, Hook};
 use lb_engine::{Event, LroNics};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -33,7 +33,7 @@ fn uses_kernel_path(config: &Config) -> bool {
     config
         .services
         .values()
-        .any(|service| service.mode != Mode::Proxy)
+        .any(|service| !service.mode.is_proxy())
 }
 
 fn may_disable(config: &Config, nic: &str) -> bool {

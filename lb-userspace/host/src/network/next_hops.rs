@@ -28,7 +28,7 @@ pub use changes::NetlinkChanges;
 pub use gateways::{Way, find_gateways, gateways_of};
 use lb_common::tables::target::Hop;
 use lb_common::wire::addr::Mac;
-use lb_config::{Config, Mode, PoolName, Service};
+use lb_config::{Config, PoolName, Service};
 use lb_engine::{Event, NextHop};
 pub use link::{LinkState, explain_down, read_link, virtual_link_kinds};
 use marks::RuleMarks;
@@ -89,7 +89,7 @@ impl WatchedAddresses {
         let services = config.services.values();
         let pools_with = |is_proxied: bool| -> BTreeSet<&PoolName> {
             let services = services.clone();
-            let services = services.filter(|service| (service.mode == Mode::Proxy) == is_proxied);
+            let services = services.filter(|service| service.mode.is_proxy() == is_proxied);
             services.map(|service| &service.pool).collect()
         };
         // The proxy needs no next hops, and also reaches servers behind tunnels.

@@ -89,7 +89,7 @@ impl Gate {
 
     /// Applies a configuration.
     pub fn configure(&self, config: &Config) {
-        let services = config.services.values();
+        let services = config.listening_services();
         let services = services.filter(|service| config.has_fallback(service));
         let listeners = services
             .map(|it| it.listen)

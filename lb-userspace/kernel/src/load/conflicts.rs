@@ -130,7 +130,7 @@ fn check_other_balancer(
     let Ok(fd) = program.fd() else {
         return Ok(());
     };
-    for service in config.services.values() {
+    for service in config.listening_services() {
         if let Ok(XDP_TX | XDP_REDIRECT) =
             bpf_syscall::run_program(&fd, &test_frame(service.listen))
         {

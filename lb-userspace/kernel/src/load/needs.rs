@@ -53,7 +53,7 @@ impl Needs {
                 continue;
             };
             targets += pool.servers.len() as u64;
-            if service.mode != Mode::Proxy {
+            if !service.mode.is_proxy() {
                 features = features
                     | service_features(service.source, service.affinity.is_some())
                     | target_features(service.mode, pool.send_proxy.is_some());

@@ -162,7 +162,7 @@ pub fn kernel_target<A: Address>(
         weight: u16::try_from(entry.weight).unwrap_or(u16::MAX),
         mtu: entry.next_hop.mtu,
         mode: match entry.mode {
-            Mode::Nat | Mode::Proxy => target::Mode::Nat,
+            Mode::Nat | Mode::Proxy | Mode::Http => target::Mode::Nat,
             Mode::Local => target::Mode::Local,
             Mode::Dsr => target::Mode::Dsr,
             Mode::Ipip => target::Mode::Ipip,

@@ -198,7 +198,7 @@ impl<A: Family> FamilyTables<A> {
                 address: server,
                 ..Snat::default()
             }),
-            Mode::Dsr | Mode::Ipip | Mode::Proxy => None,
+            Mode::Dsr | Mode::Ipip | Mode::Proxy | Mode::Http => None,
         })
     }
 
@@ -297,7 +297,7 @@ impl<A: Family> FamilyTables<A> {
         let (first_snat, snats) = match entry.mode {
             Mode::Nat if self.configured_count > 0 => (0, self.configured_count),
             Mode::Nat => (self.snat_index(snat)?, 1),
-            Mode::Local | Mode::Dsr | Mode::Ipip | Mode::Proxy => (0, 0),
+            Mode::Local | Mode::Dsr | Mode::Ipip | Mode::Proxy | Mode::Http => (0, 0),
         };
         let target = convert::kernel_target(entry, address, vip, snat, first_snat, snats);
         // The source addresses and the reset counters come before the target that uses them.

@@ -54,7 +54,7 @@ impl Container {
         {
             config.hook = Hook::None;
             for service in config.services.values_mut() {
-                service.mode = Mode::Proxy;
+                service.mode = service.mode.without_kernel();
             }
         }
     }
@@ -67,7 +67,7 @@ fn allows_proxy(config: &Config) -> bool {
     config.hook == Hook::Auto
         && config.peers.is_none()
         && config.cgroup.cgroup().is_none()
-        && services.all(|service| matches!(service.mode, Mode::Nat | Mode::Proxy))
+        && services.all(|service| matches!(service.mode, Mode::Nat | Mode::Proxy | Mode::Http))
 }
 
 /// Returns true if the container can run the kernel program. Logs the result with its reason.

@@ -288,6 +288,11 @@ impl DataPaths {
         self.connection_log.record_reset_causes(causes);
         let moved = self.proxy.prepare_plan(plan);
         let policy = self.reader.proxy.policy();
+        if self.reader.proxy.http().is_started() {
+            for id in reset_targets.clone() {
+                policy.set_time_after_reset(id, agent.time_after_reset(id));
+            }
+        }
         if policy.with_installed(|old| plan.iter().any(|op| old.changes_ids(op))) {
             self.link_siblings(agent)?;
         }
@@ -297,6 +302,7 @@ impl DataPaths {
                 .await?;
         }
         self.proxy.apply(plan);
+        self.proxy.update_requests(agent);
         for &listen in &moved {
             info!(%listen, "the proxy serves the new connections; `lb status` says why");
             // The clients repeat their SYNs, which then reach the listener.
@@ -368,6 +374,7 @@ impl DataPaths {
 
     /// Must be called on each tick of the engine.
     pub(super) async fn tick(&mut self, agent: &Agent) -> Result<(), RunError> {
+        self.proxy.update_requests(agent);
         let Some(kernel) = &mut self.kernel else {
             return Ok(());
         };

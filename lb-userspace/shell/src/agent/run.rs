@@ -106,9 +106,14 @@ async fn start_and_serve(options: RunOptions) -> Result<(), RunError> {
     let (mut stop, reload) = signals::handle(&options).map_err(io_error("handle signals"))?;
     let watcher = ConfigWatcher::start(&options);
     let (mut main_loop, query_receiver) = start(&options).await?;
+    let proxy = main_loop.paths.reader.proxy.clone();
+    let stopping = async {
+        stop.wait().await;
+        proxy.http().finish_requests().await;
+    };
     let outcome = tokio::select! {
         outcome = main_loop.serve(query_receiver, reload, watcher) => outcome,
-        () = stop.wait() => Ok(()),
+        () = stopping => Ok(()),
     };
     match outcome {
         Ok(()) => main_loop.stop().await,

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
-use lb_config::{Config, Firewall, Hook, LocalClients, Mode, OnStop, ServiceName};
+use lb_config::{Config, Firewall, Hook, LocalClients, OnStop, ServiceName};
 use parking_lot::Mutex;
 
 /// The ports of a trial. They stay the same if the configuration is read again.
@@ -51,7 +51,7 @@ impl Trial {
                         && !service.failback,
                 })
                 .actual;
-            (service.mode, service.is_wildcard) = (Mode::Proxy, false);
+            (service.mode, service.is_wildcard) = (service.mode.without_kernel(), false);
             // These name the real clients.
             service.rules = lb_config::AccessRules::default();
             service.accept_proxy.clear();

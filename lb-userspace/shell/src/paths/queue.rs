@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use lb_config::{Config, Mode, Route, Service, ServiceName, wildcard_of};
+use lb_config::{Config, Route, Service, ServiceName, wildcard_of};
 use lb_engine::Notice;
 use lb_engine::queue::{
     Admitter, Attempt, Connection, QueueLimits, Queues, ROUND, Stage, TimestampChange,
@@ -54,7 +54,7 @@ impl QueueSettings {
             |service: &Service| !service.queue_timeout.is_zero() || service.pause.is_some();
         // Without a NIC, no packet arrives.
         let mut in_kernel = (services.clone())
-            .filter(|service| service.mode != Mode::Proxy && !config.interfaces.is_empty());
+            .filter(|service| !service.mode.is_proxy() && !config.interfaces.is_empty());
         let limits = services
             .filter(|service| has_queue(service))
             .map(|service| {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use lb_api::Concern;
-use lb_config::{Config, Firewall, Mode};
+use lb_config::{Config, Firewall};
 use lb_engine::Event;
 use lb_engine::host_rules::{
     AttachedNic, Finding, HostRules, ServiceFindings, Side, Table, Treatment, describe_findings,
@@ -153,7 +153,7 @@ pub async fn predict_rule_concerns(config: &Config, nics: &Nics) -> Vec<Concern>
     for service in config
         .services
         .values()
-        .filter(|service| service.mode != Mode::Proxy)
+        .filter(|service| !service.mode.is_proxy())
     {
         let mut findings = rules.find(Side::Clients(service.listen));
         let pool = config

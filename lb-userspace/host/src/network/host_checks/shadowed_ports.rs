@@ -42,8 +42,8 @@ pub(super) fn check(nics: &Nics, settings: &Settings) -> Option<Concern> {
 pub(super) fn predict_conflict(config: &Config, own: &[SocketAddr]) -> Option<Concern> {
     let sockets = DiagSocket::open().ok()?.listeners(IPPROTO_TCP).ok()?;
     let services = config.services.values();
-    let services = services
-        .filter(|it| it.mode == Mode::Proxy || config.obeys_firewall() && it.mode == Mode::Nat);
+    let services =
+        services.filter(|it| it.mode.is_proxy() || config.obeys_firewall() && it.mode == Mode::Nat);
     let listen = services.map(|service| service.listen).find(|listen| {
         let mut others = sockets.iter().filter(|other| other.port() == listen.port());
         own.iter().all(|own| own.port() != listen.port())

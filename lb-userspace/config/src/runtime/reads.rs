@@ -1,0 +1,144 @@
+//! A service in the mode `http` can have another route for its reads. Tables and queues have one set of
+//! targets for each address, so these reads get a service of their own. It has a multicast address, at
+//! which nobody can listen, and a name like that of a further listener, so views show one service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use super::wildcards::wildcard_of;
+use crate::model::{AccessRules, Config, Mode, Route, Service, SourceLimits};
+
+impl Config {
+    /// Returns the configuration with a service for each `reads` that differs from `route`. Wildcards must
+    /// already be expanded.
+    #[must_use]
+    pub fn expand_reads(mut self) -> Self {
+        let (mut taken, mut added) = (BTreeSet::new(), BTreeMap::new());
+        for service in self.configured_services() {
+            let Some(route) = service.reads.filter(|&route| route != service.route) else {
+                continue;
+            };
+            let listen = match service.is_wildcard {
+                true => wildcard_of(service.listen),
+                false => service.listen,
+            };
+            let mut keys = (0..).map(|attempt| key_for_reads(listen, attempt));
+            let reads = Service {
+                name: service.name.for_reads(),
+                listen: keys.find(|&key| taken.insert(key)).unwrap_or(listen),
+                is_wildcard: false,
+                route,
+                on_change: service.on_change_of_reads,
+                // These apply to the client's connection.
+                rules: AccessRules::default(),
+                source: SourceLimits::default(),
+                max_connections: None,
+                accept_proxy: Vec::new(),
+                ..service.clone()
+            };
+            added.insert(reads.name.clone(), reads);
+        }
+        self.services.extend(added);
+        self.hold_http_writes();
+        self
+    }
+
+    /// Returns the services that accept connections: all except those of [`Self::expand_reads`].
+    pub fn listening_services(&self) -> impl Iterator<Item = &Service> + Clone {
+        self.services.values().filter(|it| !it.name.is_for_reads())
+    }
+
+    /// Gives the pause of a write service to the HTTP writes of its pool. Otherwise, they would go on
+    /// during a switchover.
+    fn hold_http_writes(&mut self) {
+        let writes = |it: &Service| {
+            matches!(it.route, Route::Leader | Route::LeaderFirst) && !it.name.is_for_reads()
+        };
+        let paused = self.services.values().filter(|it| writes(it));
+        let paused = paused.filter_map(|it| Some((it.pool.clone(), it.pause?)));
+        let pauses: BTreeMap<_, _> = paused.collect();
+        for service in self.services.values_mut() {
+            if service.mode == Mode::Http && writes(service) {
+                service.pause = service.pause.or(pauses.get(&service.pool).copied());
+            }
+        }
+    }
+}
+
+/// The key depends on `listen` alone, so it stays the same in reloads and restarts.
+fn key_for_reads(listen: SocketAddr, attempt: u32) -> SocketAddr {
+    let address: IpAddr = match listen.ip() {
+        IpAddr::V4(ip) => {
+            Ipv4Addr::from_bits(0xe << 28 | ip.to_bits().wrapping_add(attempt) & u32::MAX >> 4)
+                .into()
+        }
+        IpAddr::V6(ip) => {
+            Ipv6Addr::from_bits(0xff << 120 | ip.to_bits().wrapping_add(attempt.into())).into()
+        }
+    };
+    SocketAddr::new(address, listen.port())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+    use crate::model::{ConnectionAction, Pause};
+
+    fn parse(services: &[(&str, &str, &str)]) -> Config {
+        let mut text = "pool.p = { system = 'raft', server = '10.0.0.1' }\n".to_owned();
+        for (name, listen, keys) in services {
+            text += &format!(
+                "service.{name} = {{ listen = '{listen}', pool = 'p', route = 'leader'{keys} }}\n"
+            );
+        }
+        let config = Config::parse(&text).unwrap();
+        assert_eq!(
+            Config::parse(&config.to_string()).unwrap().services,
+            config.services
+        );
+        config
+    }
+
+    const SPREAD: &str = ", mode = 'http', reads = 'replicas-first'";
+
+    #[test]
+    fn each_service_gets_one_set_of_targets_for_its_reads() {
+        let config = parse(&[
+            ("all", "*:80", SPREAD),
+            ("a", "10.0.0.9:81", SPREAD),
+            ("b", "26.0.0.9:81", SPREAD),
+            ("same", "10.0.0.9:82", ", mode = 'http', reads = 'leader'"),
+        ]);
+        let config = config
+            .expand_wildcards(&["10.0.0.9".parse().unwrap()])
+            .expand_reads();
+        let reads = Vec::from_iter(config.services.values().filter(|it| it.name.is_for_reads()));
+        let names = Vec::from_iter(reads.iter().map(|it| it.name.as_str()));
+        assert_eq!(names, ["a@reads", "all@reads", "b@reads"]);
+        assert_eq!(
+            BTreeSet::from_iter(reads.iter().map(|it| it.listen)).len(),
+            3
+        );
+        for service in reads {
+            assert!(service.listen.ip().is_multicast() && service.vip().is_none());
+            assert_eq!(service.on_change, ConnectionAction::MoveIdle);
+        }
+        assert_eq!(config.configured_services().count(), 4);
+        assert_eq!(
+            Vec::from_iter(config.wildcard_sockets()),
+            ["0.0.0.0:80".parse().unwrap()]
+        );
+    }
+
+    #[test]
+    fn the_pause_of_a_write_service_holds_http_writes_but_no_reads() {
+        let mut config = parse(&[("api", "10.0.0.9:80", SPREAD), ("write", "10.0.0.9:81", "")]);
+        let (until, reset_at) = (Instant::now(), None);
+        config.services.get_mut("write").unwrap().pause = Some(Pause { until, reset_at });
+        let config = config.expand_reads();
+        assert!(config.services["api"].pause.is_some());
+        assert!(config.services["api@reads"].pause.is_none());
+    }
+}

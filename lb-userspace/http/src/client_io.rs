@@ -1,0 +1,117 @@
+//! The socket of a client, as hyper sees it.
+
+use std::io::{self, IoSlice};
+use std::os::fd::AsFd;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes};
+use rustix::net::{SendAncillaryBuffer, SendFlags, sockopt};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::net::tcp::ReadHalf;
+
+use crate::session::Session;
+
+/// The most that hyper reads ahead from a socket, or holds for it.
+pub(crate) const BUFFER_MAX: usize = 128 << 10;
+
+/// The first byte of a TLS handshake.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+pub(crate) struct ClientIo<'a> {
+    /// Bytes that were read earlier.
+    pub(crate) pending: Bytes,
+    pub(crate) reader: ReadHalf<'a>,
+    pub(crate) session: &'a Session,
+    /// True until a byte was read.
+    pub(crate) is_new: bool,
+}
+
+/// Sets whether closing the socket sends a RST instead of a FIN.
+pub(crate) fn reset_on_close(socket: impl AsFd, is_reset: bool) {
+    // This only fails for a descriptor that is no socket.
+    let _ = sockopt::set_socket_linger(socket, is_reset.then_some(Duration::ZERO));
+}
+
+/// Sends bytes. `writev` would take the longer way through the layer for files.
+pub(crate) fn poll_send(
+    stream: &TcpStream,
+    context: &mut Context<'_>,
+    slices: &[IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
+    let send = || match slices {
+        [bytes] => rustix::net::send(stream, bytes, SendFlags::NOSIGNAL),
+        _ => rustix::net::sendmsg(
+            stream,
+            slices,
+            &mut SendAncillaryBuffer::default(),
+            SendFlags::NOSIGNAL,
+        ),
+    };
+    loop {
+        ready!(stream.poll_write_ready(context))?;
+        match stream.try_io(Interest::WRITABLE, || Ok(send()?)) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            result => return Poll::Ready(result),
+        }
+    }
+}
+
+impl AsyncRead for ClientIo<'_> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        if self.pending.is_empty() {
+            ready!(Pin::new(&mut self.reader).poll_read(context, buffer))?;
+        } else {
+            let length = self.pending.len().min(buffer.remaining());
+            buffer.put_slice(&self.pending[..length]);
+            self.pending.advance(length);
+        }
+        if std::mem::take(&mut self.is_new) && buffer.filled().get(before) == Some(&TLS_HANDSHAKE) {
+            self.session.note_tls();
+        }
+        self.session.has_moved_bytes.set(true);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for ClientIo<'_> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.session.is_flushed.set(false);
+        let result = ready!(poll_send(self.reader.as_ref(), context, slices));
+        self.session.has_moved_bytes.set(true);
+        Poll::Ready(result)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    /// hyper calls this when its own buffer is empty.
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.session.is_flushed.set(true);
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}

@@ -1,0 +1,118 @@
+//! The part of the configuration that requests need.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lb_api::RequestCounts;
+use lb_common::wire::proxy_header::Version;
+use lb_config::{Config, Mode, Pool, Route, Service, ServiceName};
+use parking_lot::Mutex;
+
+use crate::RequestCounters;
+use crate::classify::Paths;
+use crate::repeat::Budget;
+
+/// The services in the mode `http`, by their address and port.
+#[derive(Default)]
+pub(crate) struct Services(HashMap<SocketAddr, Arc<Settings>>);
+
+/// The settings of one listener.
+pub(crate) struct Settings {
+    name: ServiceName,
+    /// The address under which the tables have the targets for reads.
+    pub(crate) reads: SocketAddr,
+    /// True if a read may go to the servers of `route`, after those of `reads` have failed.
+    pub(crate) reads_fall_back: bool,
+    pub(crate) has_roles: bool,
+    pub(crate) paths: Paths,
+    pub(crate) forwarded_for: bool,
+    pub(crate) send_proxy: Option<Version>,
+    pub(crate) retries: u8,
+    pub(crate) queue_timeout: Duration,
+    pub(crate) answer_timeout: Option<Duration>,
+    pub(crate) idle_timeout: Duration,
+    /// `HOST:PORT` of each server, by its address and by its name, in lower case.
+    pub(crate) authorities: HashSet<String>,
+    pub(crate) state: Arc<State>,
+}
+
+/// What the listeners of a service share, and a reload keeps.
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) counters: RequestCounters,
+    pub(crate) budget: Budget,
+    /// The last client that has begun a TLS handshake.
+    pub(crate) tls_client: Mutex<Option<(IpAddr, Instant)>>,
+}
+
+impl Services {
+    pub(crate) fn new(config: &Config, previous: &Self) -> Self {
+        let mut states = previous.states();
+        let services = config
+            .listening_services()
+            .filter(|it| it.mode == Mode::Http);
+        let services = services.filter_map(|service| {
+            let (name, pool) = (
+                service.name.without_address(),
+                config.pools.get(&service.pool)?,
+            );
+            let reads = config.services.get(&name.for_reads()).unwrap_or(service);
+            let settings = Settings {
+                state: Arc::clone(states.entry(name.clone()).or_default()),
+                name,
+                reads: reads.listen,
+                reads_fall_back: reads.route != Route::Replicas,
+                has_roles: pool.role.is_some(),
+                paths: Paths::new(&service.read_paths, &service.write_paths),
+                forwarded_for: service.forwarded_for,
+                send_proxy: pool.send_proxy.map(Into::into),
+                retries: service.retries,
+                queue_timeout: service.queue_timeout,
+                answer_timeout: service.answer_timeout,
+                idle_timeout: service.idle_timeout,
+                authorities: authorities(service, pool),
+            };
+            Some((service.listen, Arc::new(settings)))
+        });
+        Self(services.collect())
+    }
+
+    pub(crate) fn get(&self, listen: SocketAddr) -> Option<&Arc<Settings>> {
+        self.0.get(&listen)
+    }
+
+    fn states(&self) -> BTreeMap<ServiceName, Arc<State>> {
+        self.0
+            .values()
+            .map(|it| (it.name.clone(), Arc::clone(&it.state)))
+            .collect()
+    }
+
+    pub(crate) fn counts(&self) -> BTreeMap<ServiceName, RequestCounts> {
+        let states = self.states().into_iter();
+        states
+            .map(|(name, state)| (name, state.counters.read()))
+            .collect()
+    }
+
+    pub(crate) fn tls_clients(&self, within: Duration) -> Vec<(ServiceName, IpAddr)> {
+        let clients = self.states().into_iter().filter_map(|(name, state)| {
+            let (client, time) = (*state.tls_client.lock())?;
+            (time.elapsed() < within).then_some((name, client))
+        });
+        clients.collect()
+    }
+}
+
+fn authorities(service: &Service, pool: &Pool) -> HashSet<String> {
+    let mut all = HashSet::new();
+    for server in &pool.servers {
+        let address = service.server_address(server.address);
+        all.insert(address.to_string());
+        let names = server.host.iter().map(|host| host.name());
+        all.extend(names.map(|name| format!("{name}:{}", address.port()).to_ascii_lowercase()));
+    }
+    all
+}

@@ -1,0 +1,231 @@
+//! A thread for HTTP. A connection stays on its thread, and so do the connections to the servers.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use slab::Slab;
+use tokio::sync::mpsc;
+use tokio::task::{LocalSet, spawn_local};
+use tokio::time::sleep;
+use tracing::debug;
+
+use crate::session::{Order, Phase, Session};
+use crate::settings::Services;
+use crate::upstream::Upstreams;
+use crate::{Client, Shared, client};
+
+/// Time between two searches for idle connections to servers.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time that the last answers get when the thread ends.
+const STOP_TIME: Duration = Duration::from_millis(200);
+
+/// The steps towards the end of the agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Serving,
+    /// No further request is read.
+    Holding,
+    /// Running requests end, and the other connections are collected.
+    Stopping,
+}
+
+enum Command {
+    Serve(Client, Place),
+    Run(Box<dyn FnOnce(&Worker) + Send>),
+    Stop(std::sync::mpsc::Sender<Client>),
+}
+
+/// A connection counts for its thread until this is dropped.
+struct Place(Arc<AtomicUsize>);
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Controls a thread.
+pub(crate) struct Thread {
+    commands: mpsc::UnboundedSender<Command>,
+    connections: Arc<AtomicUsize>,
+}
+
+impl Thread {
+    pub(crate) fn start(shared: Arc<Shared>) -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let (commands, receiver) = mpsc::unbounded_channel();
+        let thread = thread::Builder::new().name("http".to_owned());
+        thread.spawn(move || LocalSet::new().block_on(&runtime, run(shared, receiver)))?;
+        Ok(Self {
+            commands,
+            connections: Arc::default(),
+        })
+    }
+
+    pub(crate) fn connections(&self) -> usize {
+        self.connections.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn serve(&self, client: Client) {
+        self.connections.fetch_add(1, Ordering::Relaxed);
+        let _ = self
+            .commands
+            .send(Command::Serve(client, Place(Arc::clone(&self.connections))));
+    }
+
+    /// Calls `work` in the thread, unless it has ended.
+    pub(crate) fn run(&self, work: impl FnOnce(&Worker) + Send + 'static) {
+        let _ = self.commands.send(Command::Run(Box::new(work)));
+    }
+
+    /// Ends the thread. The result yields the connections without a request.
+    pub(crate) fn stop(&self) -> std::sync::mpsc::Receiver<Client> {
+        let (sender, clients) = std::sync::mpsc::channel();
+        let _ = self.commands.send(Command::Stop(sender));
+        clients
+    }
+}
+
+/// What the connections of a thread share.
+pub(crate) struct Worker {
+    pub(crate) shared: Arc<Shared>,
+    services: RefCell<Arc<Services>>,
+    sessions: RefCell<Slab<Rc<Session>>>,
+    pub(crate) upstreams: Upstreams,
+    is_sweeping: Cell<bool>,
+    pub(crate) stage: Cell<Stage>,
+    kept: RefCell<Vec<Client>>,
+}
+
+async fn run(shared: Arc<Shared>, mut commands: mpsc::UnboundedReceiver<Command>) {
+    let worker = Rc::new(Worker {
+        shared,
+        services: RefCell::default(),
+        sessions: RefCell::default(),
+        upstreams: Upstreams::default(),
+        is_sweeping: Cell::new(false),
+        stage: Cell::new(Stage::Serving),
+        kept: RefCell::default(),
+    });
+    while let Some(command) = commands.recv().await {
+        match command {
+            Command::Serve(client, place) => {
+                drop(spawn_local(Rc::clone(&worker).serve(client, place)))
+            }
+            Command::Run(work) => work(&worker),
+            Command::Stop(kept) => {
+                worker.enter(Stage::Stopping);
+                let deadline = Instant::now() + STOP_TIME;
+                // Each task runs at least once, however many there are.
+                let has_idle = || {
+                    !worker
+                        .map_sessions(|it| {
+                            (it.is_between_requests() && !it.is_ending.get()).then_some(())
+                        })
+                        .is_empty()
+                };
+                loop {
+                    sleep(Duration::from_millis(1)).await;
+                    if worker.sessions.borrow().is_empty()
+                        || Instant::now() > deadline && !has_idle()
+                    {
+                        break;
+                    }
+                }
+                worker.upstreams.close_all();
+                worker
+                    .kept
+                    .take()
+                    .into_iter()
+                    .for_each(|client| drop(kept.send(client)));
+                return;
+            }
+        }
+    }
+}
+
+impl Worker {
+    async fn serve(self: Rc<Self>, client: Client, _place: Place) {
+        let Some(settings) = self.services.borrow().get(client.addresses.listen).cloned() else {
+            return;
+        };
+        let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        let session = Rc::new(Session::new(
+            Rc::clone(&self),
+            client.addresses,
+            client.vip,
+            settings,
+            waker,
+        ));
+        let key = self.sessions.borrow_mut().insert(Rc::clone(&session));
+        if let Err(error) = client::serve(&session, client).await {
+            debug!(client = %session.addresses.get().client, %error, "a connection for HTTP has failed");
+        }
+        // Connections to servers can refer to the session.
+        session.upgraded.take();
+        session.own_upstreams.close_all();
+        self.sessions.borrow_mut().remove(key);
+        self.shared.room.notify_one();
+    }
+
+    pub(crate) fn map_sessions<T>(&self, read: impl Fn(&Session) -> Option<T>) -> Vec<T> {
+        self.sessions
+            .borrow()
+            .iter()
+            .filter_map(|(_, session)| read(session))
+            .collect()
+    }
+
+    pub(crate) fn configure(&self, services: Arc<Services>) {
+        for (_, session) in self.sessions.borrow().iter() {
+            match services.get(session.addresses.get().listen) {
+                Some(settings) => drop(session.settings.replace(Arc::clone(settings))),
+                None => session.give(Order::Close),
+            }
+        }
+        self.services.replace(services);
+    }
+
+    pub(crate) fn wake_running(&self) {
+        self.map_sessions(|it| (it.phase.get() != Phase::Idle).then(|| it.waker.wake_by_ref()));
+    }
+
+    pub(crate) fn enter(&self, stage: Stage) {
+        self.stage.set(stage);
+        self.map_sessions(|session| Some(session.waker.wake_by_ref()));
+    }
+
+    /// Keeps a connection for the next agent.
+    pub(crate) fn keep(&self, client: Client) {
+        self.kept.borrow_mut().push(client);
+    }
+
+    /// Must be called for each new connection to a server. The sweep runs while there can be idle ones.
+    pub(crate) fn start_sweep(self: &Rc<Self>) {
+        if self.is_sweeping.replace(true) {
+            return;
+        }
+        let worker = Rc::clone(self);
+        spawn_local(async move {
+            while worker.is_sweeping.get() {
+                sleep(SWEEP_INTERVAL).await;
+                let users = worker.map_sessions(|session| {
+                    let has_idle = session.login.get().is_none() && session.own_upstreams.sweep();
+                    (has_idle || session.phase.get() != Phase::Idle).then_some(())
+                });
+                worker
+                    .is_sweeping
+                    .set(worker.upstreams.sweep() || !users.is_empty());
+            }
+        });
+    }
+}

@@ -1,0 +1,289 @@
+//! Lends the selection, the queue and the limits to the mode `http`.
+//!
+//! A connection counts for its client, its service and the total. A request counts for its server.
+
+use std::net::SocketAddr;
+use std::os::fd::BorrowedFd;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use lb_common::tables::service::ServiceId;
+use lb_common::tables::target::TargetId;
+use lb_common::tables::tried::TriedServers;
+use lb_common::tables::verdict::Reason;
+use lb_engine::retry::Refusal;
+use lb_engine::{Agent, ClientFailure, Event};
+use lb_http::{Addresses, Choice, NoServer, OpenRequest, RequestCounters, Tunnel};
+use lb_kernel::flows::{Connection, ConnectionState};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+
+use super::handover::KeptConnection;
+use super::log;
+use super::log::LogBuffer;
+use super::policy::{Lease, Policy, Request};
+use super::sockets::allow_foreign_source;
+use super::tables::now_us;
+use super::waiting::{self, Ticket};
+use super::worker::{Command, Mailbox};
+
+/// Least time between two reports that a target turns requests away. More could fill the channel of events.
+const REPORT_INTERVAL_US: u64 = 10_000;
+
+/// The parts of the proxy that requests need.
+pub(super) struct Lender {
+    pub(super) policy: Arc<Policy>,
+    pub(super) queue: mpsc::UnboundedSender<waiting::Message>,
+    pub(super) events: mpsc::Sender<Event>,
+    pub(super) log: Arc<LogBuffer>,
+    pub(super) mailboxes: Vec<Mailbox>,
+    /// The requests that wait for a check of a target that starts after a time.
+    pub(super) awaited_checks: Mutex<Vec<(TargetId, Instant, oneshot::Sender<()>)>>,
+}
+
+/// The [`lb_http::Balancer`].
+pub(super) struct SharedLender(pub(super) Arc<Lender>);
+
+impl From<Addresses> for Request {
+    fn from(
+        Addresses {
+            client,
+            source,
+            listen,
+            destination,
+        }: Addresses,
+    ) -> Self {
+        Self {
+            client,
+            source,
+            listen,
+            destination,
+        }
+    }
+}
+
+impl From<Request> for Addresses {
+    fn from(
+        Request {
+            client,
+            source,
+            listen,
+            destination,
+        }: Request,
+    ) -> Self {
+        Self {
+            client,
+            source,
+            listen,
+            destination,
+        }
+    }
+}
+
+impl Lender {
+    fn lend(self: &Arc<Self>, lease: Lease) -> Box<dyn lb_http::Lease> {
+        lease.assignment.state.opened.fetch_add(1, Relaxed);
+        Box::new(RequestLease {
+            lease,
+            lender: Arc::clone(self),
+        })
+    }
+
+    fn report(&self, id: TargetId, failure: ClientFailure) {
+        // If the channel is full, the next health check finds the failure.
+        let _ = self.events.try_send(Event::ClientFailed { id, failure });
+    }
+
+    /// Gives the requests what the engine knows about their servers. Returns true if a server with
+    /// requests has become DOWN.
+    pub(super) fn update(&self, agent: &Agent) -> bool {
+        let mut unchecked = std::collections::BTreeSet::new();
+        self.awaited_checks.lock().retain(|(id, since, request)| {
+            let waits = !request.is_closed() && agent.awaits_check(*id, *since);
+            unchecked.extend(waits.then_some(*id));
+            waits
+        });
+        // The check that the first report has asked for may have begun too early.
+        for id in unchecked {
+            self.report(id, ClientFailure::TurnedAway);
+        }
+        let mut has_news = false;
+        for (id, state) in self.policy.tables().states_to_review() {
+            let is_down = agent.is_down(id);
+            has_news |= !state.is_down.swap(is_down, Relaxed) && is_down;
+        }
+        has_news
+    }
+}
+
+impl lb_http::Balancer for SharedLender {
+    fn admit(&self, client: &Addresses, is_counted: bool) -> Result<Box<dyn Send>, Refusal> {
+        Ok(Box::new(
+            self.0.policy.admit_client(&(*client).into(), is_counted)?,
+        ))
+    }
+
+    fn reject(&self, client: &Addresses, reason: Reason) {
+        self.0.policy.count_at(client.listen, reason);
+        self.0.log.add(
+            &log::Record::refused((*client).into(), reason),
+            &self.0.policy,
+        );
+    }
+
+    fn prepare_reset(&self, socket: BorrowedFd<'_>) {
+        allow_foreign_source(socket);
+    }
+
+    fn select(
+        &self,
+        client: &Addresses,
+        choice: Choice<'_>,
+    ) -> Result<Box<dyn lb_http::Lease>, NoServer> {
+        Ok(self.0.lend(
+            self.0
+                .policy
+                .admit_request(&(*client).into(), choice, false)?,
+        ))
+    }
+
+    fn wait(
+        &self,
+        client: &Addresses,
+        targets: SocketAddr,
+        reason: Reason,
+    ) -> Pin<Box<dyn Future<Output = Result<Box<dyn lb_http::Lease>, Reason>>>> {
+        let (lender, request) = (
+            Arc::clone(&self.0),
+            Request {
+                listen: targets,
+                ..(*client).into()
+            },
+        );
+        lender.policy.count_at(client.listen, Reason::Queued);
+        Box::pin(async move {
+            let mut ticket = Ticket::for_request(&lender.queue, &request);
+            ticket.join(request, TriedServers::QUEUED, reason, None);
+            let lease = ticket.wait().await?;
+            ticket.set_open();
+            Ok(lender.lend(lease))
+        })
+    }
+
+    fn await_check(&self, target: TargetId) -> oneshot::Receiver<()> {
+        let (sender, checked) = oneshot::channel();
+        self.0
+            .awaited_checks
+            .lock()
+            .push((target, Instant::now(), sender));
+        checked
+    }
+
+    fn is_logging(&self) -> bool {
+        self.0.log.is_on()
+    }
+
+    fn log(&self, record: lb_http::Record) {
+        self.0.log.add_request(record);
+    }
+}
+
+struct RequestLease {
+    lease: Lease,
+    lender: Arc<Lender>,
+}
+
+impl lb_http::Lease for RequestLease {
+    fn target(&self) -> (ServiceId, TargetId, SocketAddr) {
+        let assignment = &self.lease.assignment;
+        (assignment.service, assignment.target, assignment.server)
+    }
+
+    fn time_after_reset(&self) -> Option<Duration> {
+        let assignment = &self.lease.assignment;
+        assignment
+            .is_stale()
+            .then(|| *assignment.state.time_after_reset.lock())
+    }
+
+    fn is_down(&self) -> bool {
+        self.lease.assignment.state.is_down.load(Relaxed)
+    }
+
+    fn counters(&self) -> &RequestCounters {
+        &self.lease.assignment.state.requests
+    }
+
+    fn count_connected(&self, handshake: Option<Duration>) {
+        self.lease
+            .assignment
+            .state
+            .established
+            .fetch_add(1, Relaxed);
+        if let Some(time) = handshake {
+            let micros = (time.as_micros() as u32).max(1);
+            self.lender
+                .policy
+                .add_handshake_time(self.lease.assignment.target, micros);
+        }
+    }
+
+    fn count_bytes(&self, bytes: [u64; 2]) {
+        for (counter, bytes) in self.lease.assignment.state.bytes.iter().zip(bytes) {
+            if bytes > 0 {
+                counter.fetch_add(bytes, Relaxed);
+            }
+        }
+    }
+
+    fn count_cut_off(&self) {
+        self.lease.assignment.state.cut_off.fetch_add(1, Relaxed);
+    }
+
+    fn report(&self, failure: ClientFailure) {
+        let state = &self.lease.assignment.state;
+        if failure == ClientFailure::Refused {
+            state.refused.fetch_add(1, Relaxed);
+        }
+        let now = now_us();
+        let is_due = |last: u64| (now >= last + REPORT_INTERVAL_US).then_some(now);
+        if failure != ClientFailure::TurnedAway
+            || state
+                .reported_us
+                .fetch_update(Relaxed, Relaxed, is_due)
+                .is_ok()
+        {
+            self.lender.report(self.lease.assignment.target, failure);
+        }
+    }
+
+    fn relay(self: Box<Self>, tunnel: Tunnel) {
+        let mailboxes = self.lender.mailboxes.iter();
+        if let Some(mailbox) = mailboxes.min_by_key(|it| it.connections().load(Relaxed))
+            && let Some(connection) =
+                KeptConnection::of_tunnel(tunnel, &self.lease, &self.lender.policy)
+        {
+            mailbox.send(Command::Resume(Box::new(connection)));
+        }
+    }
+}
+
+/// Returns a request for `lb flows`.
+pub(super) fn describe(request: &OpenRequest) -> Connection {
+    let Addresses { client, listen, .. } = request.addresses;
+    Connection {
+        service: request.service,
+        target: request.target,
+        client,
+        vip: listen,
+        snat: request.source.unwrap_or(client),
+        server: request.server,
+        state: match request.source {
+            Some(_) => ConnectionState::Established,
+            None => ConnectionState::Opening,
+        },
+        idle_ms: request.started.elapsed().as_millis() as u64,
+    }
+}
