@@ -194,16 +194,18 @@ async fn win_pre_vote(node: &Node) -> bool {
     let membership = node.raft.metrics().borrow().membership_config.clone();
     let is_voter = membership.voter_ids().any(|id| id == node.id());
     let granted = BTreeSet::from([node.id()]);
-    is_voter && win_quorum(node, granted, "pre-vote", &PreVote { last_log }).await
+    let limit = node.settings.heartbeat();
+    is_voter && win_quorum(node, granted, "pre-vote", &PreVote { last_log }, limit).await
 }
 
 /// Sends `message` to the voters that are not in `granted`. Returns true as soon as `granted` and
-/// the voters that answer `true` are a quorum.
+/// the voters that answer `true` within `limit` are a quorum.
 pub async fn win_quorum<Q: Serialize>(
     node: &Node,
     mut granted: BTreeSet<NodeId>,
     path: &str,
     message: &Q,
+    limit: Duration,
 ) -> bool {
     let membership = node.raft.metrics().borrow().membership_config.clone();
     let membership = membership.membership();
@@ -215,7 +217,6 @@ pub async fn win_quorum<Q: Serialize>(
         .filter(|id| !granted.contains(id))
         .filter_map(|id| Some(node.peers.peer(id, membership.get_node(&id)?)))
         .collect();
-    let limit = node.settings.heartbeat();
     ask_all(
         voters_to_ask,
         path,

@@ -35,6 +35,9 @@ use crate::role::Role;
 
 /// Time for the successor to receive the last entries. Writes are paused meanwhile.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for a voter to store its vote, which needs its disk. If this expires, the vote may still be stored,
+/// and the cluster then has no leader until an election.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for the successor to win the election.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -248,7 +251,7 @@ async fn release_voters(node: &Node, release: ReleaseRequest) -> anyhow::Result<
     let released = BTreeSet::from([node.id(), release.successor]);
     // This node is released last, because the release ends its leadership.
     ensure!(
-        win_quorum(node, released, "release", &release).await
+        win_quorum(node, released, "release", &release, RELEASE_TIMEOUT).await
             && handle_release(node, &release).await.unwrap_or(false),
         "too few voters agreed to the transfer"
     );
