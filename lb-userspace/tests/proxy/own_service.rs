@@ -322,7 +322,7 @@ fn init_lists_unclear_fields_without_secrets() {
 }
 
 /// Returns an agent for a URL, and the port for its reads, which must stay reserved.
-fn agent_for(url: String) -> (Agent, Port) {
+pub fn agent_for(url: String) -> (Agent, Port) {
     loop {
         let mut agent = Agent::new(&[], "");
         let port = agent.address().port();

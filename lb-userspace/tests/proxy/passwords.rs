@@ -7,6 +7,7 @@ use std::thread;
 
 use crate::agent::{Agent, leader_and_agent};
 use crate::init::redis;
+use crate::own_service::agent_for;
 use crate::server::Port;
 use crate::wait_for;
 
@@ -119,9 +120,8 @@ fn a_server_without_tls_is_refused_if_tls_was_asked_for() {
 
 #[test]
 fn the_password_of_a_url_does_not_stay_in_the_command_line() {
-    let (server, mut agent) = (primary_of(&[]), Agent::new(&[], ""));
-    agent.url = Some(format!("redis://lb:{PASSWORD}@{}", server.address));
-    agent.arguments = vec![format!("--listen-port={}", agent.address().port())];
+    let server = primary_of(&[]);
+    let (mut agent, _read_port) = agent_for(format!("redis://lb:{PASSWORD}@{}", server.address));
     agent.run();
     assert!(server.has(PASSWORD));
     let expected = format!(
