@@ -8,6 +8,7 @@ mod container;
 mod giving_up;
 mod hanging;
 mod healthy;
+mod http;
 mod imported;
 mod init;
 mod kubernetes;

@@ -1,0 +1,144 @@
+//! Limits, drains, pauses, reloads and the end of the agent.
+
+use rustix::process::Signal;
+
+use super::*;
+use crate::{expect_end, expect_reset, expect_text};
+
+#[test]
+fn reads_and_writes_share_the_limit_of_a_server() {
+    let (servers, mut agent) = ([Server::new(LEADER)], Agent::new(&[], ""));
+    agent.configure(&servers.each_ref(), SPREAD);
+    let file = std::fs::read_to_string(agent.path("lb.toml")).unwrap();
+    agent.write_file(&file.replace("name = \"n1\"", "name = \"n1\", max_connections = 1"));
+    agent.run();
+    let reader = ask(&agent, GET);
+    let (_, first, _) = receive(&servers);
+    let writer = ask(&agent, PUT);
+    agent.wait_for_queue(|queue| queue.waiting == 1);
+    send(&first, OK);
+    reply(&servers, OK);
+    expect_status(&reader, 200);
+    expect_status(&writer, 200);
+}
+
+#[test]
+fn rules_and_limits_for_clients_apply_to_connections() {
+    let (servers, agent) = cluster::<1>(&format!(
+        "{TO_LEADER}max_connections = 1\nsource = {{ rate = 1, burst = 2 }}"
+    ));
+    let first = connect(agent.address());
+    servers_of(&servers, &first, &[GET; 5]);
+    let second = ask(&agent, PUT);
+    servers_of(&servers, &first, &[GET]);
+    drop(first);
+    assert_eq!(receive(&servers).2, PUT);
+    drop(second);
+    agent.configure(
+        &servers.each_ref(),
+        &format!("{TO_LEADER}deny = '127.0.0.0/8'"),
+    );
+    agent.lb(&["reload"]);
+    // The RST can arrive before `connect()` returns.
+    if let Ok(denied) = TcpStream::connect(agent.address()) {
+        expect_reset(&denied);
+    }
+}
+
+#[test]
+fn weights_divide_the_requests() {
+    let (servers, agent) = cluster::<3>(SPREAD);
+    agent.lb(&["set", "p/n2", "weight", "3"]);
+    let readers = servers_of(&servers, &connect(agent.address()), &[GET; 40]);
+    let share = readers.iter().filter(|&&index| index == 1).count();
+    assert!((28..=32).contains(&share), "{readers:?}");
+}
+
+#[test]
+fn a_drain_ends_with_the_last_answer_and_keeps_the_client() {
+    let (servers, agent) = cluster::<3>(SPREAD);
+    let client = ask(&agent, GET);
+    let (index, server, _) = receive(&servers);
+    let name = format!("p/n{}", index + 1);
+    std::thread::scope(|scope| {
+        let drain = scope.spawn(|| agent.lb(&["drain", &name, "--wait", "--deadline", "5m"]));
+        agent.wait_for_status("the drain", |status| !status.draining.is_empty());
+        assert_eq!(
+            servers_of(&servers, &connect(agent.address()), &[GET; 2]),
+            [3 - index; 2]
+        );
+        assert!(!drain.is_finished());
+        send(&server, OK);
+    });
+    expect_status(&client, 200);
+    assert_eq!(servers_of(&servers, &client, &[GET]), [3 - index]);
+}
+
+#[test]
+fn a_pause_holds_the_requests_of_open_connections() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    let client = connect(agent.address());
+    servers_of(&servers, &client, &[PUT]);
+    agent.lb(&["pause", "s", "--timeout", "5m"]);
+    send(&client, PUT);
+    agent.wait_for_queue(|queue| queue.waiting == 1);
+    agent.lb(&["resume", "s"]);
+    reply(&servers, OK);
+    expect_status(&client, 200);
+}
+
+#[test]
+fn a_reload_changes_the_next_request_and_keeps_the_running_one() {
+    let (servers, agent) = cluster::<2>(SPREAD);
+    let client = connect(agent.address());
+    for (keys, before, after) in [(TO_LEADER, 1, 0), (SPREAD, 0, 1)] {
+        send(&client, GET);
+        let (index, server, _) = receive(&servers);
+        agent.configure(&servers.each_ref(), keys);
+        agent.lb(&["reload"]);
+        send(&server, OK);
+        expect_status(&client, 200);
+        assert_eq!(
+            [index, servers_of(&servers, &client, &[GET])[0]],
+            [before, after]
+        );
+    }
+    agent.configure(&servers.each_ref(), "route = 'leader'");
+    agent.lb(&["reload"]);
+    expect_end(&client);
+}
+
+#[test]
+fn an_idle_client_and_a_stalled_answer_expire() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    let stalled = ask(&agent, GET);
+    let (_, server, _) = receive(&servers);
+    let start = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\no";
+    send(&server, start);
+    expect_text(&stalled, start);
+    agent.configure(
+        &servers.each_ref(),
+        &format!("{TO_LEADER}idle_timeout = '1s'"),
+    );
+    agent.lb(&["reload"]);
+    expect_end(&connect(agent.address()));
+    expect_reset(&stalled);
+}
+
+#[test]
+fn at_the_end_of_the_agent_a_request_that_waits_is_not_applied() {
+    let (servers, mut agent) = cluster::<2>(SPREAD);
+    servers[0].set_role(REPLICA);
+    wait_for_leader(&agent, None);
+    let (reader, writer) = (ask(&agent, GET), ask(&agent, PUT));
+    let (_, server, _) = receive(&servers);
+    agent.wait_for_queue(|queue| queue.waiting == 1);
+    agent.signal(Signal::TERM);
+    // New requests go on while these two get their time.
+    servers_of(&servers, &connect(agent.address()), &[GET; 3]);
+    send(&server, OK);
+    expect_status(&reader, 200);
+    assert!(expect_status(&writer, 503).contains(r#""may_be_applied":false"#));
+    assert!(agent.stop(Signal::TERM).success());
+    expect_end(&reader);
+}

@@ -1,0 +1,78 @@
+//! The mode `http` beside the kernel program, behind the firewall, and in restarts. The tests without a
+//! lab are in `lb-userspace/tests/proxy/http`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::thread;
+
+use lb_tests::http::Connection;
+use lb_tests::lab::address::{Family, WRITE};
+use lb_tests::privileged;
+use lb_tests::traffic::steady_load::SteadyLoad;
+use lb_tests::wait::wait_until;
+
+use crate::fixture::{Site, WAIT_TIMEOUT};
+
+const HTTP: &str = "mode = \"http\"\nreads = \"replicas-first\"";
+
+fn node_of(connection: &mut Connection, method: &str) -> u64 {
+    let answer = connection.request(method, "/whoami", None).unwrap();
+    answer.json()["node"].as_u64().unwrap()
+}
+
+#[test]
+fn remote_and_local_clients_of_both_families_get_each_request_routed() {
+    privileged!();
+    for family in Family::BOTH {
+        let site = Site::builder()
+            .family(family)
+            .start_with(|it| it.write_service = HTTP.to_owned());
+        for namespace in [site.client(), site.lab.balancer()] {
+            let mut client = namespace
+                .enter(|| Connection::open(family.write(), WAIT_TIMEOUT))
+                .unwrap();
+            let readers = BTreeSet::from_iter((0..4).map(|_| node_of(&mut client, "GET")));
+            assert_eq!(
+                (readers, node_of(&mut client, "DELETE")),
+                ([2, 3].into(), 1)
+            );
+        }
+    }
+}
+
+#[test]
+fn restarts_fail_no_request_and_close_no_connection() {
+    privileged!();
+    let mut site = Site::builder()
+        .with_descriptor_store()
+        .start_with(|it| it.write_service = HTTP.to_owned());
+    let open = || {
+        site.client()
+            .enter(|| Connection::open(WRITE, WAIT_TIMEOUT))
+            .unwrap()
+    };
+    let (mut idle, mut slow, busy) = (open(), open(), [("GET", open()), ("DELETE", open())]);
+    assert_eq!(node_of(&mut idle, "DELETE"), 1);
+    let short = SteadyLoad::start(site.client(), WRITE, 2);
+    let (answers, stops) = (&AtomicU64::new(0), &AtomicBool::new(false));
+    thread::scope(|scope| {
+        for (method, mut client) in busy {
+            scope.spawn(move || {
+                while !stops.load(Relaxed) && answers.fetch_add(1, Relaxed) < 1_000_000 {
+                    node_of(&mut client, method);
+                }
+            });
+        }
+        for _ in 0..3 {
+            slow.send_bytes(b"DELETE /whoami HTTP/1.1\r\nHo").unwrap();
+            site.restart();
+            slow.send_bytes(b"st: a\r\n\r\n").unwrap();
+            assert_eq!(slow.receive().unwrap().json()["node"], 1);
+            let before = answers.load(Relaxed);
+            assert!(wait_until(WAIT_TIMEOUT, || answers.load(Relaxed) > before + 20));
+        }
+        stops.store(true, Relaxed);
+    });
+    assert_ne!(node_of(&mut idle, "GET"), 1);
+    assert_eq!(short.stop().failures, BTreeMap::new());
+}
