@@ -33,7 +33,7 @@ fn remote_and_local_clients_of_both_families_get_each_request_routed() {
                 .unwrap();
             let readers = BTreeSet::from_iter((0..4).map(|_| node_of(&mut client, "GET")));
             assert_eq!(
-                (readers, node_of(&mut client, "DELETE")),
+                (readers, node_of(&mut client, "POST")),
                 ([2, 3].into(), 1)
             );
         }
@@ -51,8 +51,8 @@ fn restarts_fail_no_request_and_close_no_connection() {
             .enter(|| Connection::open(WRITE, WAIT_TIMEOUT))
             .unwrap()
     };
-    let (mut idle, mut slow, busy) = (open(), open(), [("GET", open()), ("DELETE", open())]);
-    assert_eq!(node_of(&mut idle, "DELETE"), 1);
+    let (mut idle, mut slow, busy) = (open(), open(), [("GET", open()), ("POST", open())]);
+    assert_eq!(node_of(&mut idle, "POST"), 1);
     let short = SteadyLoad::start(site.client(), WRITE, 2);
     let (answers, stops) = (&AtomicU64::new(0), &AtomicBool::new(false));
     thread::scope(|scope| {
@@ -64,7 +64,7 @@ fn restarts_fail_no_request_and_close_no_connection() {
             });
         }
         for _ in 0..3 {
-            slow.send_bytes(b"DELETE /whoami HTTP/1.1\r\nHo").unwrap();
+            slow.send_bytes(b"POST /whoami HTTP/1.1\r\nHo").unwrap();
             site.restart();
             slow.send_bytes(b"st: a\r\n\r\n").unwrap();
             assert_eq!(slow.receive().unwrap().json()["node"], 1);
