@@ -76,7 +76,8 @@ impl Cluster {
             initial_ids: members.keys().copied().collect(),
             members,
             http: HttpClient::default(),
-            directory: TempDir::new().unwrap(),
+            // After a build, a sync on the disk can take longer than an election may.
+            directory: TempDir::new_in("/dev/shm").unwrap(),
             running: BTreeMap::new(),
             options: options.to_vec(),
         }
