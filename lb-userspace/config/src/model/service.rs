@@ -96,9 +96,6 @@ pub struct Service {
     /// What happens to connections to a server that no longer has the role for the route. See
     /// `ConnectionAction::default_on_change`.
     pub on_change: ConnectionAction,
-    /// The default of `on_change` for the route of `reads`.
-    #[serde(skip)]
-    pub on_change_of_reads: ConnectionAction,
     /// What happens to connections to a server that is DOWN. Default `reset`.
     /// `None`: in a cluster, it depends on why the server is DOWN; otherwise, they are reset.
     pub on_down: Option<ConnectionAction>,

@@ -116,10 +116,6 @@ pub(super) fn read(
     let has_max_lag = role.is_some_and(|role| role.max_lag.is_some());
     let has_own_max_lag = has_max_lag && parsed_pool.is_some_and(|parsed| parsed.has_own_max_lag);
     let has_sessions = parsed_pool.is_some_and(|parsed| parsed.pool.sessions.is_some());
-    let default_on_change = |route| {
-        let lag_limits = (has_max_lag, has_own_max_lag);
-        ConnectionAction::default_on_change(route, has_system || is_raft, lag_limits)
-    };
     let reads = http.reads.as_ref().map(|route| *route.get_ref());
     let services = listen.iter().enumerate().filter_map(|(index, listen)| {
         let listen = *listen.get_ref();
@@ -170,8 +166,11 @@ pub(super) fn read(
                 .take(RULES_MAX / listener_count)
                 .map(|prefix| *prefix.get_ref())
                 .collect(),
-            on_change: on_change.unwrap_or(default_on_change(route)),
-            on_change_of_reads: default_on_change(reads.unwrap_or(route)),
+            on_change: on_change.unwrap_or(ConnectionAction::default_on_change(
+                route,
+                has_system || is_raft,
+                (has_max_lag, has_own_max_lag),
+            )),
             on_down,
             drain_timeout: drain_timeout.unwrap_or(Service::DRAIN_TIMEOUT),
             quiet_time: quiet_time.unwrap_or(match has_system || has_sessions {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::wildcards::wildcard_of;
-use crate::model::{AccessRules, Config, Mode, Route, Service, SourceLimits};
+use crate::model::{AccessRules, Config, ConnectionAction, Mode, Route, Service, SourceLimits};
 
 impl Config {
     /// Returns the configuration with a service for each `reads` that differs from `route`. Wildcards must
@@ -28,7 +28,8 @@ impl Config {
                 listen: keys.find(|&key| taken.insert(key)).unwrap_or(listen),
                 is_wildcard: false,
                 route,
-                on_change: service.on_change_of_reads,
+                // A promotion must not end a stream.
+                on_change: ConnectionAction::MoveIdle,
                 // These apply to the client's connection.
                 rules: AccessRules::default(),
                 source: SourceLimits::default(),
@@ -84,7 +85,7 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::model::{ConnectionAction, Pause};
+    use crate::model::Pause;
 
     fn parse(services: &[(&str, &str, &str)]) -> Config {
         let mut text = "pool.p = { system = 'raft', server = '10.0.0.1' }\n".to_owned();

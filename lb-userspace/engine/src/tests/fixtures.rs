@@ -115,7 +115,6 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         write_paths: Vec::new(),
         forwarded_for: false,
         answer_timeout: None,
-        on_change_of_reads: ConnectionAction::Keep,
         on_idle: OnIdle::Reset,
         local_clients: LocalPath::Connect,
         proxy_fallback: None,
