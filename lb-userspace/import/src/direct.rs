@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use lb_config::{Mode, Program, StatisticsPage};
+use lb_config::{Program, StatisticsPage};
 
 use super::files::Files;
 use super::{
@@ -60,7 +60,7 @@ pub fn import_directly(
     // In a container, the kernel program does not see the clients on loopback.
     let services = source.services.iter_mut();
     for service in services.filter(|service| service.listen.ip().is_loopback()) {
-        service.keys.mode = Some(Mode::Proxy);
+        service.use_proxy();
     }
     let statistics = std::mem::take(&mut source.statistics);
     source.notes.replace_lines(statistics.notes);

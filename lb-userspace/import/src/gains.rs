@@ -105,10 +105,9 @@ pub(super) fn describe_missing_protection(
 }
 
 /// Returns a sentence about the limits of `--improve`, if the pool's system is unknown.
-pub(super) fn describe_unknown_system(pool: &Pool) -> Option<String> {
-    pool.check
-        .system()
-        .is_none()
+pub(super) fn describe_unknown_system(pool: &Pool, services: &[&Service]) -> Option<String> {
+    let has_header = services.iter().any(|it| it.keys.forwarded_for.is_some());
+    (pool.check.system().is_none() && !has_header)
         .then(|| "Its system is unknown, so `--improve` changes nothing.".to_owned())
 }
 

@@ -53,7 +53,8 @@ pub struct ImportOptions {
     pub interfaces: Vec<String>,
     /// The VIPs for listeners on the wildcard address. If there is none, the wildcard is kept.
     pub addresses: Vec<IpAddr>,
-    /// Whether pools of a known system get its queue, timing, resets and discovery, as with `lb init`.
+    /// Whether pools of a known system get its queue, timing, resets and discovery, as with `lb init`,
+    /// and whether `option forwardfor` selects the mode `http`.
     pub improve: bool,
     /// The pools whose check only the leader passes.
     pub leader_checks: Vec<String>,

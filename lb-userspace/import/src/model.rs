@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use lb_common::tables::service::ServiceId;
 use lb_config::{
     BreakerKeys, CheckKeys, CheckKind, Condition, Log, Mode, Pattern, ProxyVersion, Route,
-    ServerCheck, ServiceKeys, StatisticsPage,
+    ServerCheck, ServiceKeys, StatisticsPage, StatusRange,
 };
 use serde::{Serialize, Serializer};
 
@@ -90,6 +90,8 @@ pub(super) struct Pool {
     /// Whether the pool includes the servers of a second section, for the case that the first
     /// section has no available server.
     pub(super) has_fallback: bool,
+    /// The route of a second section with the same servers, which gets the reads of its services.
+    pub(super) reads: Option<Route>,
     /// The name under which Redis Sentinels monitor the primary.
     pub(super) sentinel: Option<String>,
 }
@@ -172,6 +174,17 @@ pub(super) struct Check {
     pub(super) headers: BTreeMap<String, String>,
     pub(super) keys: CheckKeys,
     pub(super) breaker: BreakerKeys,
+    /// For a `request` that looks for the leader: which other servers can serve reads.
+    pub(super) followers: Option<Followers>,
+}
+
+/// How a healthy server answers if it does not lead.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Followers {
+    /// It passes this HTTP check.
+    Page(CheckKind),
+    /// It answers the request for the leader with such a status.
+    Status(Vec<StatusRange>),
 }
 
 impl Check {
@@ -369,6 +382,15 @@ impl Service {
         }
     }
 
+    pub(super) fn is_http(&self) -> bool {
+        self.keys.mode == Some(Mode::Http)
+    }
+
+    /// Selects the mode `proxy`, unless the service has the mode `http`, which can do the same.
+    pub(super) fn use_proxy(&mut self) {
+        self.keys.mode = Some(self.keys.mode.unwrap_or_default().without_kernel());
+    }
+
     /// Selects the proxy for a `line` that turns on TCP keepalives, which the kernel path cannot send.
     /// Call this after `idle_timeout` is set.
     pub(super) fn send_keepalives(&mut self, line: &Line, notes: &mut Notes) {
@@ -382,7 +404,10 @@ impl Service {
                 notes,
             );
         }
-        self.keys.mode = Some(Mode::Proxy);
+        if self.is_http() {
+            return;
+        }
+        self.use_proxy();
         let reason = "mode = \"proxy\", which sends keepalives after 60 s of silence. If the clients \
                       or the servers send their own, remove `mode` to use the faster kernel path";
         line.info(reason, notes);
@@ -391,7 +416,7 @@ impl Service {
     /// Makes all clients begin with a header of the PROXY protocol, as `line` does. Call this after
     /// the access rules are set.
     pub(super) fn expect_proxy_headers(&mut self, line: &Line, notes: &mut Notes) {
-        self.keys.mode = Some(Mode::Proxy);
+        self.use_proxy();
         let everywhere = IpNet::new(self.listen.ip(), 0).ok();
         self.keys.accept_proxy = everywhere.map(|network| vec![network.trunc()]);
         if self.allow.is_empty() && self.deny.is_empty() {

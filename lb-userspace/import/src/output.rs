@@ -69,7 +69,7 @@ pub(super) fn write(
         remarks.extend(important.map(|text| format!("pool {}: {text}", pool.name)));
         let gaps = [
             leader_checks::describe_missing_roles(pool),
-            gains::describe_unknown_system(pool).filter(|_| options.improve),
+            gains::describe_unknown_system(pool, &services).filter(|_| options.improve),
         ];
         remarks.extend(
             gaps.iter()
@@ -176,7 +176,7 @@ impl Sections {
 
 fn service_keys(service: &Service) -> Table {
     // `*` has the family of the servers, which the clients of the proxy need not have.
-    let is_proxied = service.keys.mode == Some(lb_config::Mode::Proxy);
+    let is_proxied = service.keys.mode.is_some_and(lb_config::Mode::is_proxy);
     let mut listen = match service.listen {
         listen if listen.is_ipv4() && listen.ip().is_unspecified() && !is_proxied => {
             format!("*:{}", listen.port())

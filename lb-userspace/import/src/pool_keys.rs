@@ -1,5 +1,6 @@
 //! Creates the keys of a pool: its check, its roles and its servers.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lb_config::print::duration;
@@ -8,7 +9,7 @@ use lb_config::{CheckKind, Condition, Login, Pattern};
 use serde::Serialize;
 use toml::{Table, Value, toml};
 
-use super::model::{Check, CheckRequest, Pool, Role, RoleQuery, Server};
+use super::model::{Check, CheckRequest, Followers, Pool, Role, RoleQuery, Server};
 use super::server_protocols;
 use super::systems::{self, MONGODB, PATRONI, POSTGRESQL};
 
@@ -47,6 +48,7 @@ pub(super) fn pool_keys(pool: &Pool) -> Table {
     if let Some(name) = &pool.sentinel {
         role.insert("sentinel".to_owned(), name.as_str().into());
     }
+    role.extend(pool.check.followers.iter().flat_map(follower_keys));
     to_table(&PoolKeys {
         slow_start: pool.slow_start,
         send_proxy: pool.send_proxy,
@@ -55,6 +57,21 @@ pub(super) fn pool_keys(pool: &Pool) -> Table {
         role,
         servers: &pool.servers,
     })
+}
+
+/// Returns the keys of `role` that make replicas of healthy followers.
+fn follower_keys(followers: &Followers) -> Table {
+    match followers {
+        Followers::Page(request) => {
+            Table::from_iter(page_test(request).map(|test| ("replica".to_owned(), test)))
+        }
+        Followers::Status(statuses) => {
+            let mut keys = to_table(&BTreeMap::from([("follower_status", statuses)]));
+            unwrap_single(&mut keys["follower_status"]);
+            keys.extend(toml! { evidence = "raft" });
+            keys
+        }
+    }
 }
 
 /// Returns the keys for the request of a check, without those that have their default.

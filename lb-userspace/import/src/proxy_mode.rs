@@ -3,8 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use lb_config::Mode;
-
 use super::model::{Host, Pool, Service, SourceConfig};
 
 /// Returns the servers of `pool` that have a loopback address.
@@ -70,9 +68,9 @@ pub(super) fn select(source: &mut SourceConfig) {
         }
         _ => None,
     };
-    for service in &mut source.services {
+    for service in source.services.iter_mut().filter(|it| !it.is_http()) {
         if let Some(reason) = needs_proxy(service) {
-            service.keys.mode = Some(Mode::Proxy);
+            service.use_proxy();
             let reason = format!("mode = \"proxy\", because {reason}");
             source.notes.info(service.line, "forwarding", reason);
         }

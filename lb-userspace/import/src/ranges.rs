@@ -71,6 +71,12 @@ fn limit_service(service: &mut Service, notes: &mut Notes) {
         &mut service.keys.idle_timeout,
         &(second..=DAY * 7),
     );
+    let answer_times = Duration::from_millis(10)..=DAY;
+    limits.time(
+        "answer_timeout",
+        &mut service.keys.answer_timeout,
+        &answer_times,
+    );
     if let Some(source) = &mut service.keys.source {
         limits.number("connections", &mut source.connections, &CONNECTIONS);
     }

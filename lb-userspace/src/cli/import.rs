@@ -27,7 +27,8 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "ADDRESS")]
     address: Vec<IpAddr>,
     /// For a known system such as Patroni, do what `lb init` would, instead of what the file did:
-    /// clients wait during a failover, checks are faster, and new members are found
+    /// clients wait during a failover, checks are faster, and new members are found. Also convert
+    /// `option forwardfor`, which needs the mode http
     #[arg(long)]
     improve: bool,
     /// A pool or backend whose check only the leader passes, if the import does not recognize that.

@@ -10,13 +10,13 @@ use super::proxy::{Proxy, StickTables};
 use crate::access_rules::{OrderedRules, enclosing};
 use crate::address::parse_prefix;
 use crate::line::Line;
-use crate::model::Notes;
+use crate::model::{Notes, Service};
 
 /// Remark for a limit that does not apply to all clients.
 const NO_EXEMPTIONS: &str = "the limits of `source` apply to all clients, without exceptions";
 
 /// Which clients may connect, and how many connections each of them can have.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Access {
     pub(super) allow: Vec<IpNet>,
     pub(super) deny: Vec<IpNet>,
@@ -218,6 +218,26 @@ pub(super) fn read_access(
         allow,
         deny,
         source: reader.source,
+    }
+}
+
+/// Reports if the section for the `reads` of a service admits other clients than `access`, which the
+/// service gets from its section for writes.
+pub(super) fn compare_reads(
+    stick_tables: &StickTables<'_>,
+    (frontend, reads): (&Proxy, &Proxy),
+    (access, service): (&Access, &Service),
+    notes: &mut Notes,
+) {
+    let route = service.keys.reads.unwrap_or(service.route);
+    let is_ipv4 = service.listen.is_ipv4();
+    if read_access(stick_tables, (frontend, reads), route, is_ipv4, notes) == *access {
+        return;
+    }
+    let reason = "reads and writes have the same access rules: those of the section for writes";
+    match reads.connection_rules.first() {
+        Some(line) => line.warn_about_access(reason, notes),
+        None => notes.warn_minor(reads.line, format!("section {}", reads.name), reason),
     }
 }
 

@@ -194,7 +194,7 @@ pub(super) fn add_fallback(pool: &mut Pool, fallback: &Pool, notes: &mut Notes) 
     notes.warn(fallback.line, format!("section {}", fallback.name), reason);
 }
 
-fn addresses(pool: &Pool) -> BTreeSet<String> {
+pub(super) fn addresses(pool: &Pool) -> BTreeSet<String> {
     let servers = pool.servers.iter();
     servers.map(|server| server.address.to_string()).collect()
 }

@@ -26,6 +26,8 @@ pub(super) struct Proxy {
     pub(super) disabled: bool,
     /// The line `mode http`.
     pub(super) http_mode: Option<Line>,
+    /// `option forwardfor` lines.
+    pub(super) forwarded_for: Vec<Line>,
     pub(super) binds: Vec<Line>,
     pub(super) servers: Vec<Server>,
     pub(super) has_template: bool,
@@ -151,6 +153,7 @@ impl Proxy {
         let acls = acls.map(|(name, lines)| (name.as_str(), lines.iter().map(Size::of).sum()));
         let acls: BTreeMap<&str, Size> = acls.collect();
         let rules = self.use_backend_lines.iter().chain(&self.connection_rules);
+        let rules = rules.chain(&self.forwarded_for);
         let words = rules.clone().flat_map(|line| &line.words);
         let used_acls = words.filter_map(|word| acls.get(word.trim_start_matches('!')).copied());
         let rules: Size = rules.map(Size::of).chain(used_acls).sum();
@@ -187,6 +190,7 @@ impl Proxy {
             ("mode", _) => {}
             ("balance", _) => self.balance = Some(line.clone()),
             ("option", "allbackups") => self.all_backups = true,
+            ("option", "forwardfor") => self.forwarded_for.push(line.clone()),
             ("option", "clitcpka") => self.client_keepalives = Some(line.clone()),
             ("option", "srvtcpka") => self.server_keepalives = Some(line.clone()),
             ("option", "tcpka") => {
@@ -274,6 +278,11 @@ impl Proxy {
                 None
             }
         };
+    }
+
+    /// Returns `timeout server`, or `None` if it is unlimited.
+    pub(super) fn answer_timeout(&self) -> Option<Duration> {
+        self.server_timeout.filter(|time| !time.is_zero())
     }
 
     /// Returns the idle timeout of connections: `timeout tunnel`, or else the shorter one of

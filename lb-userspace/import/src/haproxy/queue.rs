@@ -24,7 +24,12 @@ pub(super) fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service, not
         .retries
         .unwrap_or_else(|| default_number("HAProxy", "retries"));
     let pause = connect_timeout.map_or(RETRY_PAUSE, |timeout| timeout.min(RETRY_PAUSE));
-    let if_refused = (retries > 0).then(|| pause * retries);
+    // A request that waits is not yet at a server, so it can safely outlast an election.
+    let shortest = match service.is_http() {
+        true => lb_config::Service::HTTP_QUEUE_TIMEOUT,
+        false => Duration::ZERO,
+    };
+    let if_refused = (retries > 0).then(|| (pause * retries).max(shortest));
 
     // Without `maxconn`, HAProxy's servers have no queue.
     let has_limit = pool
@@ -38,6 +43,10 @@ pub(super) fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service, not
     service.keys.queue_timeout = if_refused.or(if_full);
     service.keys.full_queue_timeout = if_full.filter(|_| if_full > service.keys.queue_timeout);
     service.keys.queue_when = (has_limit && retries == 0).then_some(QueueWhen::Full);
+    if service.is_http() {
+        // This mode has a queue by default.
+        service.keys.queue_timeout.get_or_insert_default();
+    }
     if let Some(time) = if_full.filter(|&time| Some(time) < if_refused) {
         let reason = format!(
             "clients of full servers wait for `queue_timeout` instead of {}, because that key also \
@@ -53,7 +62,7 @@ pub(super) fn set_queue(backend: &Proxy, pool: &Pool, service: &mut Service, not
 pub(crate) fn check_while_clients_wait(source: &mut SourceConfig) {
     let waits_for_leader = |service: &&Service| {
         service.route == Route::Leader
-            && service.keys.queue_timeout.is_some()
+            && service.keys.queue_timeout > Some(Duration::ZERO)
             && service.keys.queue_when.is_none()
     };
     let services = source.services.iter().filter(waits_for_leader);

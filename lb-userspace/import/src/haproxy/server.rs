@@ -45,6 +45,8 @@ pub(super) struct ServerOptions {
     pub(super) disabled: bool,
     /// Clients' connections use TLS.
     pub(super) ssl: bool,
+    /// `proto` selects another protocol than HTTP/1.
+    pub(super) has_other_protocol: bool,
     /// Health checks use TLS.
     pub(super) check_ssl: bool,
     pub(super) tls: Tls,
@@ -209,6 +211,7 @@ impl ServerOptions {
         let (time, number) = (parse_time(value), value.parse::<u32>().ok());
         let is = |word: &str| value.eq_ignore_ascii_case(word);
         self.has_id |= key == "id";
+        self.has_other_protocol |= key == "proto" && !is("h1");
         match key {
             "port" => self.port = value.parse().ok(),
             "agent-port" => self.agent_port = value.parse().ok(),

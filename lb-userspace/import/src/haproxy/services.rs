@@ -8,11 +8,12 @@ use std::time::Duration;
 use lb_config::{Algorithm, RejectAction, Route, SourceLimits};
 
 use super::access::{self, AclTest};
+use super::methods::Split;
 use super::proxy::{Proxy, StickTables, Stickiness};
 use super::sections::Kind;
 use super::server::{Port, Server};
 use super::time::parse_time;
-use super::{pools, probes, queue, resets};
+use super::{http_mode, pools, probes, queue, resets};
 use crate::address::{self, AddressSpec};
 use crate::limits::{Limit, Size, TARGETS_MAX};
 use crate::line::Line;
@@ -66,6 +67,8 @@ pub(super) struct Backend {
     index: usize,
     /// The section that is used if the preferred section has no available server.
     fallback: Option<usize>,
+    /// The section with the same servers that gets the reads, if rules select by the method.
+    reads: Option<usize>,
 }
 
 impl Backend {
@@ -73,7 +76,16 @@ impl Backend {
         Self {
             index,
             fallback: None,
+            reads: None,
         }
+    }
+
+    /// Returns the indexes of all its sections.
+    fn indexes(self) -> impl Iterator<Item = usize> {
+        [self.index]
+            .into_iter()
+            .chain(self.fallback)
+            .chain(self.reads)
     }
 }
 
@@ -132,8 +144,9 @@ impl Builder<'_> {
             }
         }
         let backends = self.pools.keys();
-        let used = backends.flat_map(|(backend, _)| [Some(backend.index), backend.fallback]);
-        let used: BTreeSet<usize> = used.flatten().collect();
+        let used: BTreeSet<usize> = backends
+            .flat_map(|(backend, _)| backend.indexes())
+            .collect();
         let pools = self
             .pools
             .iter_mut()
@@ -199,7 +212,7 @@ impl Builder<'_> {
     /// Returns the section with the servers for clients of this port.
     fn find_backend(
         &mut self,
-        frontend: &Proxy,
+        (frontend, bind): (&Proxy, &Line),
         port: u16,
         has_single_port: bool,
     ) -> Option<Selection> {
@@ -249,6 +262,22 @@ impl Builder<'_> {
         let default = (frontend.default_backend.is_some() || has_own_fallback)
             .then_some(default_name.as_str());
         let selected = selected.or(default.map(|name| (frontend.line, name)));
+        let own_name = (!frontend.servers.is_empty()).then_some(frontend.name.as_str());
+        let last_section = selected.map(|(_, name)| name).or(own_name);
+        if frontend.http_mode.is_some()
+            && preferred.is_none()
+            && let Some(split) = Split::find(frontend, &splits, last_section)
+            && let Some(sections) = self.share_pool(&split, bind, port)
+        {
+            if let Some(difference) = split.describe_difference() {
+                splits[0].warn_minor(difference, &mut self.source.notes);
+            }
+            return Some(Selection {
+                sections,
+                servers_min,
+                has_ignored_rule: false,
+            });
+        }
         let names = splits
             .iter()
             .map(|line| line.word(1))
@@ -291,24 +320,40 @@ impl Builder<'_> {
             Some(index) => Some(select(Backend {
                 index,
                 fallback: selected_index,
+                reads: None,
             })),
         }
+    }
+
+    /// Returns the index of the enabled section with this name, and its pool. Reports nothing.
+    fn preview_pool(&self, name: &str, port: u16) -> Option<(usize, Pool)> {
+        let index = *self.backends.get(name)?;
+        let section = Some(&self.proxies[index]).filter(|section| !section.disabled)?;
+        let pool = pools::build_pool(section, String::new(), port, &mut Notes::default());
+        Some((index, pool))
+    }
+
+    /// Returns the sections of `split`, if one service in the mode `http` can replace both.
+    fn share_pool(&mut self, split: &Split<'_>, bind: &Line, port: u16) -> Option<Backend> {
+        let (index, write_pool) = self.preview_pool(split.writes, port)?;
+        let (reads, read_pool) = self.preview_pool(split.reads, port)?;
+        let sections = [index, reads].map(|index| &self.proxies[index]);
+        // This work is repeated for each port. The charge for the next port reports an excess.
+        let size = sections[0].size_per_port + sections[1].size_per_port;
+        _ = self.source.budget.charge(size, bind.number);
+        let is_possible = http_mode::can_share_pool(&write_pool, &read_pool)
+            && http_mode::is_plain_http(bind, &sections);
+        is_possible.then_some(Backend {
+            reads: Some(reads),
+            ..Backend::new(index)
+        })
     }
 
     /// Returns the section for the leader, if the other one of two sections has nodes of its cluster.
     fn leader_among(&self, names: &BTreeSet<&str>, port: u16) -> Option<usize> {
         let names: [&str; 2] = Vec::from_iter(names.iter().copied()).try_into().ok()?;
         let [first, second] = names.map(|name| {
-            let index = *self
-                .backends
-                .get(name)
-                .filter(|&&index| !self.proxies[index].disabled)?;
-            let pool = pools::build_pool(
-                &self.proxies[index],
-                String::new(),
-                port,
-                &mut Notes::default(),
-            );
+            let (index, pool) = self.preview_pool(name, port)?;
             let leads = pool.route() == Route::Leader;
             let servers: HashSet<_> = pool
                 .servers
@@ -364,6 +409,17 @@ impl Builder<'_> {
                 None if self.options.improve && pool.check.system().is_some() => {}
                 None => resets::separate_reset_causes(proxy, &mut pool),
             }
+            if let Some(reads) = backend.reads.map(|index| &self.proxies[index]) {
+                let servers = pools::build_pool(reads, reads.name.clone(), port, notes);
+                http_mode::add_reads(&mut pool, &servers, notes);
+                if self.source.socket.admin {
+                    let reason = format!(
+                        "commands on the socket must name {}, and then apply to reads and writes",
+                        pool.name
+                    );
+                    notes.warn_minor(reads.line, format!("section {}", reads.name), reason);
+                }
+            }
             pool
         });
         let pool = pool.clone();
@@ -384,11 +440,12 @@ impl Builder<'_> {
         self.source
             .budget
             .charge(Size::LINE + frontend.size_per_port, number)?;
-        let Some(selection) = self.find_backend(frontend, port, has_single_port) else {
+        let Some(selection) = self.find_backend((frontend, listener.line), port, has_single_port)
+        else {
             return Ok(());
         };
         let sections = selection.sections;
-        for index in sections.fallback.into_iter().chain([sections.index]) {
+        for index in sections.indexes() {
             let section = &self.proxies[index];
             if section.line != frontend.line {
                 self.source.budget.charge(section.size_per_port, number)?;
@@ -470,13 +527,9 @@ impl Builder<'_> {
         let max_connections = limits.filter_map(|limit| self.own_limit(limit)).min();
         let has_limit = max_connections.or(self.source.max_connections).is_some();
 
+        self.set_mode(&mut service, (frontend, line), sections, pool);
+        let reads = sections.reads.map(|index| &self.proxies[index]);
         let notes = &mut self.source.notes;
-        if let Some(mode) = frontend.http_mode.as_ref().or(backend.http_mode.as_ref()) {
-            let reason = "`lb` forwards connections, not requests: all requests of a connection go \
-                          to one server, and without a server, clients get a RST instead of a page";
-            mode.warn_minor(reason, notes);
-        }
-        service.keys.idle_timeout = Some(frontend.idle_timeout(backend, notes));
         for line in frontend
             .client_keepalives
             .iter()
@@ -486,9 +539,9 @@ impl Builder<'_> {
         }
         service.keys.max_connections = max_connections;
         // Drop SYNs at the limit. Clients then retransmit them until a connection is free, as they
-        // do if HAProxy is full.
-        service.keys.on_full = has_limit.then_some(RejectAction::Drop);
-        if service.route != Route::Leader && pool.servers.len() > 1 {
+        // do if HAProxy is full. The mode `http` cannot do that.
+        service.keys.on_full = (has_limit && !service.is_http()).then_some(RejectAction::Drop);
+        if service.is_http() || service.route != Route::Leader && pool.servers.len() > 1 {
             let retries = backend.retries.and_then(|count| u8::try_from(count).ok());
             service.keys.retries = retries.filter(|retries| *retries < lb_config::Service::RETRIES);
             if let Some(line) = &backend.redispatch
@@ -502,6 +555,14 @@ impl Builder<'_> {
         let is_ipv4 = address.is_ipv4();
         let rules = (frontend, backend);
         let access = access::read_access(self.stick_tables, rules, service.route, is_ipv4, notes);
+        if let Some(reads) = reads {
+            access::compare_reads(
+                self.stick_tables,
+                (frontend, reads),
+                (&access, &service),
+                notes,
+            );
+        }
         (service.allow, service.deny) = (access.allow, access.deny);
         service.keys.source =
             Some(access.source).filter(|source| *source != SourceLimits::default());
@@ -512,7 +573,7 @@ impl Builder<'_> {
         {
             service.expect_proxy_headers(line, notes);
         }
-        self.set_balancing(backend, pool, &mut service);
+        self.set_balancing(reads.unwrap_or(backend), pool, &mut service);
         let fallback = sections.fallback.filter(|_| pool.has_fallback);
         let sections = (backend, fallback.map(|index| &self.proxies[index]));
         if let (Route::Any, Some(fallback)) = (service.route, sections.1) {
@@ -522,10 +583,46 @@ impl Builder<'_> {
         self.source.services.push(service);
     }
 
+    /// Selects the mode `http` if the sections need it, and sets the keys that depend on this choice.
+    fn set_mode(
+        &mut self,
+        service: &mut Service,
+        (frontend, bind): (&Proxy, &Line),
+        sections: Backend,
+        pool: &Pool,
+    ) {
+        let backends = Vec::from_iter(sections.indexes().map(|index| &self.proxies[index]));
+        let all = [&backends[..], &[frontend]].concat();
+        let notes = &mut self.source.notes;
+        let gains_header = self.options.improve
+            && http_mode::needs_forwarded_for(&all)
+            && http_mode::is_plain_http(bind, &backends)
+            && !http_mode::checks_database(pool);
+        if sections.reads.is_some() || gains_header {
+            http_mode::select(frontend, &backends, service, notes);
+            service.keys.reads = pool.reads;
+            let reason = "mode = \"http\", which selects a server for each request. Unlike HAProxy, it \
+                          repeats failed reads, and writes that a follower has refused";
+            notes.info(service.line, "forwarding", reason);
+        } else {
+            if let Some(mode) = frontend
+                .http_mode
+                .as_ref()
+                .or(backends[0].http_mode.as_ref())
+            {
+                let reason = "`lb` forwards connections, not requests: all requests of a connection go \
+                              to one server, and without a server, clients get a RST instead of a page";
+                mode.warn_minor(reason, notes);
+            }
+            service.keys.idle_timeout = Some(frontend.idle_timeout(backends[0], notes));
+        }
+        http_mode::set_forwarded_for(&all, service, notes);
+    }
+
     /// Sets the algorithm.
     fn set_balancing(&mut self, backend: &Proxy, pool: &Pool, service: &mut Service) {
         let notes = &mut self.source.notes;
-        if service.route == Route::Leader {
+        if service.keys.reads.unwrap_or(service.route) == Route::Leader {
             return;
         }
         let backup_count = pool.servers.iter().filter(|server| server.backup).count();
@@ -566,6 +663,15 @@ impl Builder<'_> {
                     "hash" if hashes_source(backend) => Algorithm::SourceHash,
                     "random" => Algorithm::Random,
                     "" | "roundrobin" | "static-rr" => Algorithm::RoundRobin,
+                    "uri" | "url_param" | "hdr" | "hash" if service.keys.reads.is_some() => {
+                        if let Some(line) = &backend.balance {
+                            line.warn_minor(
+                                "`lb` does not hash requests: `round-robin` is used",
+                                notes,
+                            );
+                        }
+                        Algorithm::RoundRobin
+                    }
                     other => {
                         let reason = match other {
                             "uri" | "url_param" | "hdr" | "rdp-cookie" | "hash" | "sticky"

@@ -1,0 +1,347 @@
+//! Tests which files of HAProxy get `mode = "http"`, and the settings of such a service.
+
+use std::time::Duration;
+
+use lb_config::{Algorithm, Config, Mode, Route, Service};
+use lb_import::{ImportOptions, InputFile, import, import_directly};
+
+const SERVERS: &str = "server a 10.0.0.1:81 check port 91\n server b 10.0.0.2:81 check port 91";
+/// Rules that split the methods exactly as `lb` does.
+const RULES: &str = "use_backend read if { method GET HEAD OPTIONS }\n default_backend write";
+
+/// Returns a file with these lines in its frontend, and in its backends for writes and reads.
+fn file(frontend: &str, write: &str, read: &str) -> String {
+    format!(
+        "defaults\n mode http\nfrontend kv\n bind *:8080\n {frontend}
+        backend write\n option httpchk GET /primary\n {write}\n {SERVERS}
+        backend read\n {read}\n {SERVERS}\n"
+    )
+}
+
+fn inputs(text: &str) -> Vec<InputFile> {
+    let (path, bytes) = ("a".into(), text.into());
+    vec![InputFile { path, bytes }]
+}
+
+struct Imported {
+    text: String,
+    warnings: String,
+    service: Service,
+}
+
+#[track_caller]
+fn convert_with(text: &str, options: &ImportOptions) -> Imported {
+    let result = import(inputs(text), options).unwrap();
+    let config = Config::parse(&result.text);
+    let config = config.unwrap_or_else(|problems| panic!("{problems:?}\n{}", result.text));
+    Imported {
+        warnings: Vec::from_iter(result.warnings.into_iter().map(|it| it.message)).join("\n"),
+        service: config.services.into_values().next().unwrap(),
+        text: result.text,
+    }
+}
+
+#[track_caller]
+fn convert(text: &str) -> Imported {
+    convert_with(text, &ImportOptions::default())
+}
+
+#[track_caller]
+fn improve(text: &str) -> Imported {
+    let options = ImportOptions {
+        improve: true,
+        ..ImportOptions::default()
+    };
+    convert_with(text, &options)
+}
+
+#[test]
+fn each_spelling_selects_the_mode_and_names_the_methods_that_move() {
+    let rare = "write gets PATCH, all rare methods.";
+    for (rules, moved) in [
+        (RULES, ""),
+        (
+            "use_backend write unless METH_GET || METH_OPTIONS\n default_backend read",
+            "",
+        ),
+        (
+            "use_backend write if !METH_GET ! METH_OPTIONS\n default_backend read",
+            "",
+        ),
+        (
+            "use_backend write if !{ method -i -m str get head options }\n default_backend read",
+            "",
+        ),
+        (
+            "acl r method GET\n acl r method HEAD OPTIONS\n use_backend read if r\n use_backend write",
+            "",
+        ),
+        (
+            "acl w method POST PUT DELETE\n use_backend write if w\n default_backend read",
+            rare,
+        ),
+        (
+            "acl w method POST PUT DELETE\n use_backend read unless w\n default_backend write",
+            rare,
+        ),
+        (
+            "use_backend write if METH_POST or METH_PUT\n use_backend write if METH_DELETE\n default_backend read",
+            rare,
+        ),
+        (
+            "use_backend read if METH_GET\n default_backend write",
+            "HAProxy, backend read gets OPTIONS.",
+        ),
+        (
+            "use_backend read if METH_GET !METH_HEAD\n default_backend write",
+            "read gets HEAD, OPTIONS.",
+        ),
+        (
+            "use_backend read if { method GET HEAD OPTIONS PROPFIND }\n default_backend write",
+            "write gets PROPFIND.",
+        ),
+        (
+            "use_backend read if METH_GET\n use_backend write if METH_PUT",
+            "POST, PATCH, DELETE, all rare methods, and backend read gets OPTIONS.",
+        ),
+    ] {
+        let Imported {
+            text,
+            warnings,
+            service,
+        } = convert(&file(rules, "", ""));
+        let routes = (service.mode, service.route, service.reads);
+        assert_eq!(
+            routes,
+            (Mode::Http, Route::Leader, Some(Route::Any)),
+            "{rules}\n{text}"
+        );
+        assert!(warnings.contains(moved), "{rules}\n{text}");
+        assert_eq!(
+            warnings.lines().count(),
+            usize::from(!moved.is_empty()),
+            "{rules}\n{text}"
+        );
+        assert!(!text.contains("no service uses it"), "{text}");
+    }
+}
+
+#[test]
+fn the_own_servers_of_a_listen_section_can_get_the_reads() {
+    let text = format!(
+        "defaults\n mode http\nlisten kv\n bind *:8080\n use_backend write unless METH_GET\n {SERVERS}
+        backend write\n option httpchk GET /primary\n {SERVERS}"
+    );
+    assert_eq!(convert(&text).service.reads, Some(Route::Any));
+}
+
+#[test]
+fn other_files_stay_at_layer_4() {
+    let plain = file(RULES, "", "");
+    let with_rule = |rule: &str| file(&format!("{rule}\n default_backend read"), "", "");
+    for text in [
+        plain.replace("mode http", "mode tcp"),
+        // The port of Patroni.
+        plain.replace("port 91", "port 8008"),
+        plain.replace("*:8080", "*:8080 ssl crt a.pem"),
+        plain.replace("*:8080", "*:8080 proto h2"),
+        file(RULES, "", "default-server ssl verify none"),
+        file(RULES, "default-server proto h2", ""),
+        file(RULES, "", "server c 10.0.0.3:81 check"),
+        with_rule("use_backend write if METH_POST { path_beg /kv }"),
+        with_rule("acl w method POST\n acl w path /kv\n use_backend write if w"),
+        with_rule("use_backend write if { method -m reg ^P }"),
+        with_rule("use_backend write if { method POST"),
+        with_rule("use_backend write if METH_OPTIONS"),
+        with_rule("use_backend write if METH_GET"),
+        with_rule("use_backend write if METH_POST\n use_backend third if METH_PUT")
+            + &format!("backend third\n {SERVERS}"),
+    ] {
+        let imported = convert(&text);
+        assert_eq!(imported.service.mode, Mode::Nat, "{text}");
+        assert!(!imported.warnings.is_empty(), "{text}");
+    }
+}
+
+#[test]
+fn the_check_of_the_readers_decides_which_followers_get_reads() {
+    let any_status = "follower_status = \"200-599\"";
+    let same_path = "option httpchk GET /primary\n http-check expect status 200,503";
+    for (check, route, key, warning) in [
+        ("", Route::Any, any_status, ""),
+        (
+            "option httpchk GET /replica",
+            Route::Replicas,
+            "replica = \"/replica\"",
+            "",
+        ),
+        (
+            "option httpchk GET /health",
+            Route::Any,
+            "replica = \"/health\"",
+            "",
+        ),
+        (
+            "option httpchk GET /health\n http-check expect string ok",
+            Route::Any,
+            "body = \"ok\"",
+            "",
+        ),
+        (same_path, Route::Any, "follower_status = [200, 503]", ""),
+        (
+            "option httpchk GET /health\n http-check connect port 92",
+            Route::Any,
+            any_status,
+            "its check is not run",
+        ),
+    ] {
+        let Imported {
+            text,
+            warnings,
+            service,
+        } = convert(&file(RULES, "", check));
+        assert_eq!(service.reads, Some(route), "{text}");
+        assert!(text.contains(key) && warnings.contains(warning), "{text}");
+        assert_eq!(warnings.is_empty(), warning.is_empty(), "{text}");
+    }
+}
+
+#[test]
+fn an_unknown_leader_check_also_limits_the_reads_until_it_is_declared() {
+    let text = file(RULES, "", "").replace("/primary", "/writable");
+    let Imported {
+        service, warnings, ..
+    } = convert(&text);
+    assert_eq!(
+        (service.mode, service.route, service.reads),
+        (Mode::Http, Route::Any, None)
+    );
+    assert!(warnings.contains("pass the check of write"), "{warnings}");
+    let options = ImportOptions {
+        leader_checks: vec!["write".to_owned()],
+        ..ImportOptions::default()
+    };
+    let Imported {
+        service, warnings, ..
+    } = convert_with(&text, &options);
+    assert_eq!(
+        (service.route, service.reads, &*warnings),
+        (Route::Leader, Some(Route::Any), "")
+    );
+}
+
+#[test]
+fn the_readers_keep_their_algorithm_and_weights() {
+    let imported = convert(&file(
+        RULES,
+        "balance first",
+        "balance leastconn\n default-server weight 7",
+    ));
+    assert_eq!(imported.service.algorithm, Algorithm::LeastConnections);
+    assert_eq!(imported.text.matches("weight = 7").count(), 2);
+    let sticky = convert(&file(RULES, "", "balance source"));
+    assert_eq!(sticky.service.algorithm, Algorithm::SourceHash);
+    // This weight would also stop the writes.
+    let unused = convert(&file(RULES, "", "default-server weight 0"));
+    assert!(!unused.text.contains("weight = 0") && unused.warnings.contains("those of write"));
+    assert!(import_directly(inputs(&file(RULES, "", "balance uri")), [].into()).is_ok());
+}
+
+#[test]
+fn the_longest_timeout_of_the_servers_limits_the_answer() {
+    for (write, read, seconds, has_warning) in [
+        ("30s", "30s", Some(30), false),
+        ("30s", "1m", Some(60), true),
+        ("30s", "0", None, true),
+        ("9d", "9d", Some(86_400), true),
+    ] {
+        let [write, read] = [write, read].map(|time| format!("timeout server {time}"));
+        let Imported {
+            text,
+            warnings,
+            service,
+        } = convert(&file(
+            &format!("timeout client 10s\n {RULES}"),
+            &write,
+            &read,
+        ));
+        assert_eq!(
+            service.answer_timeout,
+            seconds.map(Duration::from_secs),
+            "{text}"
+        );
+        assert!(
+            Some(service.idle_timeout) > service.answer_timeout,
+            "{text}"
+        );
+        assert_eq!(!warnings.is_empty(), has_warning, "{text}");
+    }
+}
+
+#[test]
+fn requests_outlast_an_election_unless_the_file_has_no_retries() {
+    let patient = convert(&file(RULES, "", "")).service;
+    assert_eq!(patient.queue_timeout, Service::HTTP_QUEUE_TIMEOUT);
+    let strict = convert(&file(RULES, "retries 0", "")).service;
+    assert_eq!((strict.queue_timeout, strict.retries), (Duration::ZERO, 0));
+}
+
+#[test]
+fn settings_that_need_the_proxy_keep_the_mode() {
+    let text = file(&format!("maxconn 100\n option tcpka\n {RULES}"), "", "")
+        .replace("*:8080", "127.0.0.1:8080 accept-proxy")
+        .replace("10.0.0.", "127.0.0.");
+    let direct = import_directly(inputs(&text), [].into()).unwrap();
+    let service = &Config::parse(&direct.text).unwrap().services["kv"];
+    assert_eq!(
+        (service.mode, service.max_connections),
+        (Mode::Http, Some(100))
+    );
+}
+
+#[test]
+fn an_access_rule_of_the_readers_is_not_lost() {
+    let rule = "http-request deny unless { src 10.0.0.0/8 }";
+    let runs = |write, read| import_directly(inputs(&file(RULES, write, read)), [].into()).is_ok();
+    assert!(runs(rule, rule) && !runs("", rule));
+    assert!(!runs("", "http-request deny if { path /secret }"));
+    assert!(
+        convert(&file(RULES, rule, ""))
+            .warnings
+            .contains("same access rules")
+    );
+}
+
+#[test]
+fn forwardfor_selects_the_mode_only_with_improve() {
+    let listen = |lines: &str| format!("listen kv\n bind *:80\n mode http\n {lines}\n {SERVERS}");
+    let text = listen("option forwardfor\n timeout server 5s");
+    let plain = convert(&text);
+    assert_eq!(plain.service.mode, Mode::Nat);
+    assert!(plain.warnings.contains("--improve"), "{}", plain.warnings);
+    let Imported {
+        service, warnings, ..
+    } = improve(&text);
+    assert_eq!(
+        (service.mode, service.forwarded_for, &*warnings),
+        (Mode::Http, true, "")
+    );
+    assert_eq!(service.answer_timeout, Some(Duration::from_secs(5)));
+
+    let with_exception = improve(&listen("option forwardfor except 127.0.0.0/8"));
+    assert!(with_exception.service.forwarded_for && with_exception.warnings.contains("exceptions"));
+    for text in [
+        listen(""),
+        listen("option forwardfor header X-Real-IP"),
+        listen("option forwardfor\n mode tcp"),
+        listen("option forwardfor\n default-server ssl verify none"),
+    ] {
+        assert_eq!(improve(&text).service.mode, Mode::Nat, "{text}");
+    }
+    // This service has the mode anyway.
+    assert!(
+        convert(&file(RULES, "", "option forwardfor"))
+            .service
+            .forwarded_for
+    );
+}
