@@ -1,5 +1,6 @@
 //! The example `examples/d-engine`, with the real crate. Everything runs on one host.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Duration;
@@ -80,10 +81,49 @@ fn check_failover(arguments: &[&str], ports: (u16, u16)) {
     let leader = host
         .enter(|| wait_for(TIMEOUT, || (0..3).find(leads)))
         .unwrap();
+    let follower = (Ipv4Addr::LOCALHOST, 8081 + (leader + 1) % 3);
+    let refusal = host
+        .enter(|| {
+            Connection::open(follower, TIMEOUT)?.request("POST", "/kv/refused", Some(&json!(1)))
+        })
+        .unwrap();
+    assert_eq!(
+        (refusal.status, refusal.json()),
+        (503, json!({ "error": "not_leader" }))
+    );
+    let is_one_port = ports.0 == ports.1;
+    let expect_readers = |count| {
+        let readers = host.enter(|| retry(TIMEOUT, || mix_requests(ports.0, count)));
+        readers.unwrap_or_else(|error| panic!("{error:#}\n{}", balancer.output()));
+    };
+    if is_one_port {
+        expect_readers(3);
+        let status = balancer.lb(&["status"]).unwrap();
+        assert_eq!(status.matches(" UP ").count(), 3, "{status}");
+    }
+
     nodes[usize::from(leader)].kill().unwrap();
     let written = host.enter(|| write_and_read(ports, "green"));
     written.unwrap_or_else(|error| panic!("{error:#}\n{}", agent.output()));
+    if is_one_port {
+        expect_readers(2);
+    }
     assert!(agent.terminate(TIMEOUT).unwrap().success());
+}
+
+/// Writes and reads in turn on one connection. Fails unless `count` nodes have answered the reads.
+fn mix_requests(port: u16, count: usize) -> Result<()> {
+    let mut connection = Connection::open((Ipv4Addr::LOCALHOST, port), TIMEOUT)?;
+    let mut readers = BTreeSet::new();
+    for _ in 0..30 {
+        let written = connection.request("POST", "/kv/other", Some(&json!(1)))?;
+        let read = connection.request("GET", "/kv/color", None)?;
+        let statuses = [written.status, read.status];
+        ensure!(statuses == [200; 2], "statuses {statuses:?}");
+        readers.insert(read.header("served-by").map(str::to_owned));
+    }
+    ensure!(readers.len() == count, "the reads went to {readers:?}");
+    Ok(())
 }
 
 fn write_and_read((write, read): (u16, u16), color: &str) -> Result<()> {

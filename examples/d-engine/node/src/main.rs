@@ -10,6 +10,8 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use d_engine::{EmbeddedEngine, FileStateMachine, FileStorageEngine};
 use tokio::net::TcpListener;
@@ -33,14 +35,23 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let health = Router::new()
         .route("/primary", role(true))
         .route("/replica", role(false));
+    let node = &*api_address.clone().leak();
     let read = move |Path(key): Path<String>| async move {
         let value = engine.client().get_eventual(key).await;
-        value
-            .map_err(|_| status(false))?
-            .ok_or(StatusCode::NOT_FOUND)
+        let value = value.map_err(|_| status(false))?;
+        let value = value.ok_or(StatusCode::NOT_FOUND)?;
+        Ok::<_, StatusCode>(([("served-by", node)], value))
     };
     let write = move |Path(key): Path<String>, value: Bytes| async move {
-        status(engine.client().put(key, value).await.is_ok())
+        // A balancer repeats a write after `not_leader`, so that write must be in no log.
+        if !engine.is_leader() {
+            return error(StatusCode::SERVICE_UNAVAILABLE, "not_leader");
+        }
+        match engine.client().put(key, value).await {
+            Ok(()) => StatusCode::OK.into_response(),
+            // Another node may have a copy of the entry, and commit it as the next leader.
+            Err(_) => error(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown"),
+        }
     };
     let api = Router::new().route("/kv/{key}", get(read).post(write));
     tokio::try_join!(
@@ -48,6 +59,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
         axum::serve(TcpListener::bind(health_address).await?, health).into_future(),
     )?;
     Ok(())
+}
+
+fn error(status: StatusCode, name: &str) -> Response {
+    let body = format!(r#"{{"error":"{name}"}}"#);
+    (status, [(CONTENT_TYPE, "application/json")], body).into_response()
 }
 
 fn status(is_ok: bool) -> StatusCode {
