@@ -2,6 +2,7 @@
 //! lab and the tour run on loopback.
 
 use std::ffi::OsString;
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -22,7 +23,7 @@ pub struct Options {
     /// raft://n1:8081,n2:8081,n3:8081 or patroni://db1
     #[arg(group = "cluster")]
     url: Option<String>,
-    /// Run the tour: write, read, kill the leader, measure the outage and check the data
+    /// Run the tour: write, read, kill the leader, check the data, and transfer the leadership
     #[arg(long, conflicts_with_all = ["interface", "cluster"])]
     tour: bool,
     /// Attach `lb` to this interface, with native XDP if its driver has it. Needs a URL or --config
@@ -39,6 +40,9 @@ pub struct Options {
     /// them if they have /replica
     #[arg(long, requires = "url", value_name = "WORD", value_parser = ["followers", "leader"])]
     reads: Option<String>,
+    /// With a URL: a further port, which selects a server for each HTTP request. The demo always has one
+    #[arg(long, requires = "url", conflicts_with_all = ["config", "tour"], value_name = "PORT")]
+    http: Option<NonZeroU16>,
     /// Further options for `lb run`
     #[arg(last = true, requires = "cluster")]
     lb_options: Vec<OsString>,
@@ -188,6 +192,9 @@ impl Options {
         if let Some(word) = &self.reads {
             arguments.extend(["--reads", word].map(OsString::from));
         }
+        if let Some(port) = self.http {
+            arguments.extend(["--http".into(), port.to_string().into()]);
+        }
         if let Some(name) = &self.interface {
             arguments.extend(["--interface", name, "--prefer-xdp"].map(OsString::from));
         }
@@ -219,11 +226,19 @@ mod tests {
             "run raft://a:1 --interface eth0 --prefer-xdp --tls"
         );
         assert_eq!(
-            arguments("raft://a --reads followers"),
-            "run raft://a --reads followers"
+            arguments("raft://a --http 8080 --reads followers"),
+            "run raft://a --reads followers --http 8080"
         );
         assert_eq!(arguments("--config a.toml"), "run --config a.toml");
-        for line in ["--interface eth0", "--config a raft://a", "--tour raft://a"] {
+        for line in [
+            "--interface eth0",
+            "--config a raft://a",
+            "--tour raft://a",
+            "--http 8080",
+            "--tour --http 8080",
+            "--config a --http 8080",
+            "raft://a --http 0",
+        ] {
             assert!(parse(line).is_err(), "{line}");
         }
         for line in ["--config /no/such/file", "n1:8081"] {

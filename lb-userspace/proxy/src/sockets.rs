@@ -97,10 +97,14 @@ pub(super) fn explain_listen_error(service: &Service, error: &io::Error) -> Stri
         Mode::Proxy | Mode::Http => "",
         _ => "; to share the port, add the line firewall = \"bypass\" at the top of the file",
     };
+    let option = match service.mode {
+        Mode::Http => "--http",
+        _ => "--listen-port",
+    };
     let why = match error.kind() {
         ErrorKind::AddrInUse => format!(
             "another program has this port; stop it (`ss -ltnp sport = {port}` names it), or \
-             choose another port in the file (for a URL, with --listen-port; `lb try` needs \
+             choose another port in the file (for a URL, with {option}; `lb try` needs \
              none){bypass}"
         ),
         ErrorKind::PermissionDenied => {

@@ -113,6 +113,13 @@ impl Arguments {
             !text.contains("://") && (text.ends_with(".toml") || Path::new(text).is_file())
         };
         if let Some(file) = self.url.take_if(is_file) {
+            if self.access.http.is_some() {
+                let problems =
+                    "lb: --http needs a URL; in a file, add a service with mode = \"http\"";
+                return Err(Failure::InvalidRequest {
+                    problems: problems.to_owned(),
+                });
+            }
             self.config.path = file.into();
         }
         let state_dir = self.state_dir.clone().or(self.run_dir.clone());

@@ -1,5 +1,7 @@
 //! The page "Your own Raft service": its contract, and its settings for other answers.
 
+mod http_option;
+
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener};

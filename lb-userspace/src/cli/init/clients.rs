@@ -112,6 +112,7 @@ mod tests {
     fn plan(has_private_servers: bool, allow: &[&str]) -> Plan {
         let access = AccessOptions {
             allow: allow.iter().map(|it| it.parse().unwrap()).collect(),
+            http: Some(8080),
             ..AccessOptions::default()
         };
         let target = Target::parse("10.0.0.1", access).unwrap();
@@ -120,10 +121,10 @@ mod tests {
             is_ipv6: false,
             has_private_servers,
             source: None,
-            free_port: 5000,
+            server_ports: Vec::new(),
         };
         single_balancer(
-            pool_of_silent_url(System::find("redis").unwrap(), &target, &[]),
+            pool_of_silent_url(System::find("raft").unwrap(), &target, &[]),
             network,
         )
     }
@@ -132,7 +133,10 @@ mod tests {
     fn rules(plan: &Plan) -> (bool, usize) {
         let services = Config::parse(&plan.to_string()).unwrap().services;
         let rules = &services["write"].rules;
-        assert_eq!(*rules, services["read"].rules);
+        for other in [&services["read"], &services["http"]] {
+            assert_eq!(*rules, other.rules);
+            assert_eq!(services["write"].listen.ip(), other.listen.ip());
+        }
         (rules.allows_private, rules.prefixes.len())
     }
 

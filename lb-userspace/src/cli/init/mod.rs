@@ -84,12 +84,13 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
             &conclude::further_paths(),
         ))
     });
+    let protocol = runtime.block_on(ask::ClientProtocol::of(&target, &survey));
     let host = conclude::Host {
         peers: runtime.block_on(ask::peers(&arguments.peers, &survey)),
         has_privileges: check_privileges().is_ok(),
     };
 
-    let conclusion = conclude::for_file(&target, &survey, pages.as_ref(), host)?;
+    let conclusion = conclude::for_file(&target, &survey, pages.as_ref(), &protocol, host)?;
 
     conclusion.plan.check_allowed_clients().map_err(invalid)?;
 

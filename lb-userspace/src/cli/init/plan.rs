@@ -1,4 +1,4 @@
-//! The settings of a configuration with one pool, a write service and a read service.
+//! The settings of a configuration with one pool, a write service, a read service, and that of `--http`.
 
 use lb_config::System;
 use toml::{Table, Value};

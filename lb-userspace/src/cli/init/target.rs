@@ -22,6 +22,10 @@ pub(in crate::cli) struct AccessOptions {
     /// server on this host has one of the two]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
     pub listen_port: Option<u16>,
+    /// A further port, for HTTP/1 without TLS: lb sends each write to the leader, and spreads the reads
+    /// as --reads says, also on a connection that the client keeps
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub http: Option<u16>,
     /// The clients that can connect: networks, `private` or `all` [default: private if all servers and
     /// the VIP have private addresses, else all]
     #[arg(long, value_name = "NETWORK[,NETWORK…]", value_delimiter = ',')]

@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-use super::ask::{self, Network, Pages, Survey};
+use super::ask::{self, ClientProtocol, Network, Pages, Survey};
 use super::conclude::{self, UrlPool};
 use super::plan::{Plan, PoolPlan};
 use super::target::{AccessOptions, Reads, Target};
@@ -41,10 +41,11 @@ pub(in crate::cli) fn configuration_for(
     };
     let examined = runtime.block_on(examine(&target, resolver));
     let is_examined = examined.is_ok();
-    let (pool, network) = match examined {
+    let (pool, protocol, network) = match examined {
         Ok((survey, pages)) => {
             let pool = conclude::pool_of_url(&target, &survey, pages.as_ref(), &stored)?;
-            (log_findings(pool), survey.network)
+            let protocol = runtime.block_on(ask_protocol(&target, &survey));
+            (log_findings(pool), protocol, survey.network)
         }
         Err(problems) => {
             for problem in problems {
@@ -52,11 +53,13 @@ pub(in crate::cli) fn configuration_for(
             }
             let network = Network::of_silent_cluster(system, &target, &stored, resolver);
             let pool = conclude::pool_of_silent_url(system, &target, &stored);
-            (pool, runtime.block_on(network))
+            let protocol = ClientProtocol::of_silent_cluster(system, &target);
+            (pool, Some(protocol), runtime.block_on(network))
         }
     };
     let plan = with_possible_hook(conclude::single_balancer(pool, network));
     plan.check_allowed_clients().map_err(invalid)?;
+    check_http(&plan, protocol).map_err(invalid)?;
     let nics = runtime.block_on(Nics::read()).unwrap_or_default();
     let notes = [
         conclude::describe_moved_ports(&plan),
@@ -113,6 +116,11 @@ impl Updater {
             Err(failure) => error!("{failure}"),
         }
         self.plan.network.has_private_servers = survey.network.has_private_servers;
+        if let Err(problem) = check_http(&self.plan, ask_protocol(&self.target, &survey).await) {
+            // The two other services work without it.
+            error!("{problem}");
+            self.plan.pool.access.http = None;
+        }
         self.publish();
     }
 
@@ -155,6 +163,23 @@ async fn examine(
         None => None,
     };
     Ok((survey, pages))
+}
+
+/// Returns `None` without `--http`, because the answer would only delay the start.
+async fn ask_protocol(target: &Target, survey: &Survey) -> Option<ClientProtocol> {
+    target.access.http?;
+    Some(ClientProtocol::of(target, survey).await)
+}
+
+/// Checks the service of `--http`. A server that hangs must not prevent the start, so a doubt is only
+/// logged.
+fn check_http(plan: &Plan, protocol: Option<ClientProtocol>) -> Result<(), String> {
+    if let Some(protocol) = protocol
+        && let Some(doubt) = conclude::check_http(plan, &protocol)?
+    {
+        warn!("{doubt}");
+    }
+    Ok(())
 }
 
 fn log_findings(conclusion: UrlPool) -> PoolPlan {

@@ -10,6 +10,7 @@ mod members;
 mod network;
 mod pages;
 mod ports;
+mod protocol;
 mod reach;
 mod search;
 mod variants;
@@ -24,6 +25,7 @@ pub(super) use members::{Finding, ListUse, Members, Omission};
 pub(super) use network::{Network, peers};
 pub(super) use pages::{Answer, Pages, pages};
 pub(super) use ports::WRITE_PORT;
+pub(super) use protocol::ClientProtocol;
 pub(super) use reach::Reach;
 pub(super) use variants::UNKNOWN_PATH;
 

@@ -8,7 +8,7 @@ use lb_host::network::nics::Nics;
 use lb_host::network::resolver::SystemResolver;
 
 use super::Survey;
-use super::ports::select_write_port;
+use super::ports::{find_server_ports, select_write_port};
 use super::reach::Reach;
 use crate::cli::grants::source_address;
 use crate::cli::init::peers::{PeerLayout, PeerOptions};
@@ -16,7 +16,7 @@ use crate::cli::init::server_line::{Resolved, ServerLine};
 use crate::cli::init::target::Target;
 
 /// What the services depend on.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Network {
     pub reach: Reach,
     pub is_ipv6: bool,
@@ -24,8 +24,8 @@ pub struct Network {
     pub has_private_servers: bool,
     /// The address of this host that the servers see.
     pub source: Option<IpAddr>,
-    /// A port for the write service that leaves the servers' ports alone.
-    pub free_port: u16,
+    /// The ports of the servers on this host, which no service can use.
+    pub server_ports: Vec<u16>,
 }
 
 impl Network {
@@ -44,8 +44,13 @@ impl Network {
             is_ipv6: first.is_some_and(|address| address.is_ipv6()),
             has_private_servers: hosts.iter().copied().all(AccessRules::is_private),
             source: first.and_then(source_address),
-            free_port: select_write_port(&taken, reach).await,
+            server_ports: find_server_ports(&taken, reach).await,
         }
+    }
+
+    /// Returns a port for the write service that leaves the servers' ports alone.
+    pub fn free_port(&self) -> u16 {
+        select_write_port(&self.server_ports)
     }
 
     /// Returns the network of a cluster that does not answer: that of the hosts on the command line,

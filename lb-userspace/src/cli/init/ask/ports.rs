@@ -12,9 +12,8 @@ pub const WRITE_PORT: u16 = 5000;
 /// The distance to the next pair, which leaves room for further nodes with consecutive ports.
 const STEP: usize = 100;
 
-/// Returns the first port of a pair that none of `servers` has on this host. Other programs do not
-/// count, because clients need the same ports after each start.
-pub(super) async fn select_write_port(servers: &[SocketAddr], reach: Reach) -> u16 {
+/// Returns the ports that `servers` have at an address of the services.
+pub(super) async fn find_server_ports(servers: &[SocketAddr], reach: Reach) -> Vec<u16> {
     let nics = Nics::read().await.unwrap_or_default();
     let mut taken = Vec::new();
     for server in servers {
@@ -28,6 +27,12 @@ pub(super) async fn select_write_port(servers: &[SocketAddr], reach: Reach) -> u
         };
         taken.extend(shares_address.then_some(server.port()));
     }
+    taken
+}
+
+/// Returns the first port of a pair that no server has `taken`. Other programs do not count, because
+/// clients need the same ports after each start.
+pub(super) fn select_write_port(taken: &[u16]) -> u16 {
     let is_free = |port: &u16| !taken.contains(port) && !taken.contains(&(port + 1));
     (WRITE_PORT..u16::MAX)
         .step_by(STEP)
@@ -48,11 +53,8 @@ mod tests {
             ("127.0.0.2:5001", Reach::Loopback, 5000),
             ("198.51.100.7:5001", Reach::Ethernet, 5000),
         ] {
-            assert_eq!(
-                select_write_port(&[server.parse().unwrap()], reach).await,
-                port,
-                "{server}"
-            );
+            let taken = find_server_ports(&[server.parse().unwrap()], reach).await;
+            assert_eq!(select_write_port(&taken), port, "{server}");
         }
     }
 }

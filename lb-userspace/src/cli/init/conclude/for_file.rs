@@ -3,11 +3,11 @@
 use lb_config::Login;
 
 use super::{
-    advice, describe_moved_ports, doubt, findings, obstacle, plain_pool, refusal, single_balancer,
-    status_page,
+    advice, describe_moved_ports, doubt, findings, http, obstacle, plain_pool, refusal,
+    single_balancer, status_page,
 };
 use crate::cli::Failure;
-use crate::cli::init::ask::{Pages, Survey, WRITE_PORT};
+use crate::cli::init::ask::{ClientProtocol, Pages, Survey, WRITE_PORT};
 use crate::cli::init::invalid;
 use crate::cli::init::peers::PeerLayout;
 use crate::cli::init::plan::{Plan, PoolPlan};
@@ -39,6 +39,7 @@ pub fn for_file(
     target: &Target,
     survey: &Survey,
     pages: Option<&Pages>,
+    protocol: &ClientProtocol,
     host: Host,
 ) -> Result<Conclusion, Failure> {
     if let Some(why) = why_unsuitable(survey) {
@@ -61,7 +62,7 @@ pub fn for_file(
         ..pool
     };
 
-    let mut plan = single_balancer(pool, survey.network);
+    let mut plan = single_balancer(pool, survey.network.clone());
     if let Some(peers) = host.peers.map_err(invalid)? {
         report.push(peers.next_steps());
         // No server has the VIP, so its ports are free.
@@ -71,6 +72,13 @@ pub fn for_file(
         // The file may be for `lb.service`, which has the privileges that this user lacks.
         let step = "\nTo run lb without eBPF and without root, add hook = \"none\" at the top.";
         report.push(step.to_owned());
+    }
+    if let Some(doubt) = http::check_http(&plan, protocol).map_err(invalid)? {
+        let why = format!("{doubt}; try again when that port answers, or remove the option");
+        return Err(refusal(&[], &why));
+    }
+    if *protocol == ClientProtocol::Http && target.access.http.is_none() {
+        report.push(http::OFFER.to_owned());
     }
     report.extend(describe_moved_ports(&plan).map(|note| format!("\n{note}")));
     Ok(Conclusion {

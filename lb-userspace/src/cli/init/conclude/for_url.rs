@@ -78,12 +78,16 @@ pub fn pool_of_url(
 
 /// Returns the pool with the hosts of the command line, for a cluster that does not answer.
 pub fn pool_of_silent_url(system: &'static System, target: &Target, stored: &[Member]) -> PoolPlan {
+    let access = &target.access;
+    // With `--http`, the operator says that the servers have no TLS, whatever the system's default is.
+    // A secret is not sent in plain text on that word alone.
+    let is_plain = access.http.is_some() && !access.wants_tls() && !access.has_secret();
     PoolPlan {
         system,
         servers: ServerLine::of_hosts(system, &target.hosts, system.port()),
-        tls: None,
-        access: target.access.clone(),
-        has_session_login: asks_another_program(system) && target.access.token_file.is_none(),
+        tls: is_plain.then_some(false),
+        access: access.clone(),
+        has_session_login: asks_another_program(system) && access.token_file.is_none(),
         discover: repeated_search(system).or_else(|| list_of_stored(system, target, stored)),
         cluster_id: None,
         cluster_name: None,

@@ -4,10 +4,12 @@ mod advice;
 mod findings;
 mod for_file;
 mod for_url;
+mod http;
 mod status_page;
 
 pub(super) use for_file::{Host, for_file};
 pub(super) use for_url::{UrlPool, pool_of_silent_url, pool_of_url};
+pub(super) use http::check_http;
 use lb_config::text::printable_lines;
 pub(super) use status_page::further_paths;
 use toml::Value;
@@ -46,7 +48,7 @@ pub(super) fn discover_of(survey: &Survey) -> Option<Value> {
 /// Returns the plan for one balancer with the privileges for eBPF.
 pub(super) fn single_balancer(pool: PoolPlan, network: Network) -> Plan {
     Plan {
-        write_port: pool.access.listen_port.unwrap_or(network.free_port),
+        write_port: pool.access.listen_port.unwrap_or(network.free_port()),
         has_hook: network.reach == Reach::Ethernet,
         peers: None,
         pool,

@@ -154,18 +154,14 @@ fn write_services(file: &mut Writer, plan: &Plan) {
         false => Route::Leader,
     };
     let (read_route, read_comment) = describe_reads(&plan.pool);
-    let (path, path_comment) = describe_path(plan);
-    for (name, port, route, comment) in [
-        ("write", plan.write_port, write_route, write_comment),
-        ("read", plan.write_port + 1, read_route, read_comment),
-    ] {
+    let mut write_service = |name, port: u16, route, comment: &str, (path, path_comment)| {
         let servers = ServiceKeys {
             pool: Some(POOL.into()),
             route: Some(route),
             ..ServiceKeys::default()
         };
         file.paragraph()
-            .comment(&comment)
+            .comment(comment)
             .heading(&["service", name]);
         file.key(&["listen"], format!("{host}:{port}"));
         file.keys(&[], &servers);
@@ -175,7 +171,29 @@ fn write_services(file: &mut Writer, plan: &Plan) {
             several => _ = file.key(&["allow"], several.to_vec()),
         }
         file.comment(path_comment).keys(&[], &path);
+    };
+    let (port, path) = (plan.write_port, describe_path(plan));
+    write_service("write", port, write_route, &write_comment, path.clone());
+    write_service("read", port + 1, read_route, &read_comment, path);
+    if let Some(port) = plan.pool.access.http {
+        let keys = ServiceKeys {
+            mode: Some(Mode::Http),
+            reads: Some(read_route).filter(|&reads| reads != write_route),
+            ..ServiceKeys::default()
+        };
+        write_service("http", port, write_route, &describe_http(plan), (keys, ""));
     }
+}
+
+/// Returns the comment above the service of `--http`.
+fn describe_http(plan: &Plan) -> String {
+    let mut comment = "Each HTTP request gets its own server, by the routes of the two services above. GET, HEAD and\n\
+                       OPTIONS are reads, unless their path is in write_paths."
+        .to_owned();
+    if plan.peers.is_some() {
+        comment += "\nThe connections of this service end when the VIP moves.";
+    }
+    comment
 }
 
 /// Returns the address in `listen`, and the comment about it.
@@ -269,7 +287,7 @@ mod tests {
                     is_ipv6: true,
                     has_private_servers: true,
                     source: None,
-                    free_port: WRITE_PORT,
+                    server_ports: Vec::new(),
                 },
                 has_hook: true,
                 write_port: WRITE_PORT,

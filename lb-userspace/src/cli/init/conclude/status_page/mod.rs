@@ -256,7 +256,7 @@ fn outline(target: &Target, survey: &Survey) -> String {
     if let Some(password) = &mut pool.access.password {
         *password = Password(HIDDEN.to_owned());
     }
-    let text = single_balancer(pool, survey.network).to_string();
+    let text = single_balancer(pool, survey.network.clone()).to_string();
     let lines = text.split_inclusive('\n');
     lines
         .filter(|line| !line.starts_with(['#', '\n']))
