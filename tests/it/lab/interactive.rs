@@ -103,7 +103,7 @@ fn the_tour_passes_and_leaves_nothing_behind() {
     println!("{output}");
     assert_eq!(code, Some(0), "{output}");
     assert!(!output.contains("FAIL"));
-    assert_eq!(output.matches("PASS").count(), 8);
+    assert_eq!(output.matches("PASS").count(), 9);
     assert_eq!(remaining_parts(), Vec::<String>::new());
 }
 
@@ -115,7 +115,9 @@ fn the_lab_runs_until_sigint_and_leaves_nothing_behind() {
     lab.wait_for_output("Press Ctrl-C");
     // Connect from the host's own network namespace, as the printed guide describes.
     request_node_id(address::READ).unwrap();
+    request_node_id(address::HTTP).unwrap();
     let output = lab.output();
+    assert!(output.contains(&format!("http://{}/whoami", address::HTTP)));
     let (_, link) = output.split_once("in a browser   http://").unwrap();
     let page: SocketAddr = link.split('/').next().unwrap().parse().unwrap();
     let page = http::get(page, "/", WAIT_TIMEOUT).unwrap();
@@ -194,7 +196,7 @@ mod variants {
         let code = tour.wait();
         let output = tour.output();
         assert_eq!(code, Some(0), "{output}");
-        assert_eq!(output.matches("PASS").count(), 8);
+        assert_eq!(output.matches("PASS").count(), 9);
         assert!(
             output.contains("lb runs as a proxy on loopback"),
             "{output}"

@@ -85,6 +85,8 @@ pub struct Configuration {
     pub servers: Vec<ServerEntry>,
     /// Keys of the pool's `check`, without `type` and `port`.
     pub check: String,
+    /// Keys of the pool's `role`.
+    pub role: &'static str,
     /// Additional lines for the pool.
     pub pool: String,
     /// Additional lines for the write service.
@@ -140,6 +142,7 @@ impl Configuration {
             family,
             servers: (1..=lab.nodes().len()).map(server).collect(),
             check: r#"interval = "100ms", timeout = "1s", rise = 1, fall = 2"#.to_owned(),
+            role: r#"leader = "/primary", replica = "/replica""#,
             pool: String::new(),
             write_service: String::new(),
             read_route: "replicas-first",
@@ -158,6 +161,7 @@ impl Configuration {
             family,
             servers,
             check,
+            role,
             pool,
             write_service,
             read_route,
@@ -196,7 +200,7 @@ hook = "{hook}"
 {top}
 [pool.{POOL}]
 check = {{ type = "http", port = {port}, {check} }}
-role = {{ leader = "/primary", replica = "/replica" }}
+role = {{ {role} }}
 server = [
 {server_lines}]
 {pool}

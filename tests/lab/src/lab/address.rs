@@ -11,6 +11,8 @@ pub const VIP: Ipv4Addr = Ipv4Addr::new(10, 87, 0, 100);
 pub const WRITE: SocketAddrV4 = SocketAddrV4::new(VIP, 8080);
 /// The read service, which forwards to the replicas.
 pub const READ: SocketAddrV4 = SocketAddrV4::new(VIP, 8081);
+/// The demo's service that selects a server for each HTTP request.
+pub const HTTP: SocketAddrV4 = SocketAddrV4::new(VIP, 8082);
 /// The balancer's own address, which is also its SNAT address.
 pub const BALANCER: Ipv4Addr = Ipv4Addr::new(10, 87, 0, 10);
 /// Prefix length of all IPv4 networks.

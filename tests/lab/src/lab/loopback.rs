@@ -92,9 +92,14 @@ impl Loopback {
         self.address(2)
     }
 
+    /// Returns the address of the service that selects a server for each HTTP request.
+    pub fn http(&self) -> SocketAddrV4 {
+        self.address(3)
+    }
+
     /// Returns three addresses for node `id`. IDs start at 1.
     pub fn node(&self, id: usize) -> [SocketAddrV4; 3] {
-        [0, 1, 2].map(|offset| self.address(3 * id + offset))
+        [1, 2, 3].map(|offset| self.address(3 * id + offset))
     }
 
     fn address(&self, index: usize) -> SocketAddrV4 {

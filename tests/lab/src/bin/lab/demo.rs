@@ -21,6 +21,8 @@ const WEB_PAGE: SocketAddrV4 = SocketAddrV4::new(address::BALANCER, 8404);
 /// New connections wait for a leader instead of being refused, even if a busy machine delays the
 /// election.
 const WRITE_QUEUE: &str = "queue_timeout = \"30s\"";
+/// With `evidence`, a replaced leader has time to refuse the writes that it holds, so `lb` can repeat them.
+const ROLE: &str = r#"leader = "/primary", replica = "/replica", evidence = "raft""#;
 
 /// What a demonstration is started for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,6 +71,8 @@ pub struct Demo {
     pub cluster: RaftCluster,
     pub write: SocketAddrV4,
     pub read: SocketAddrV4,
+    /// Selects a server for each request.
+    pub http: SocketAddrV4,
     pub web: SocketAddrV4,
     network: Network,
 }
@@ -91,7 +95,10 @@ impl Demo {
     fn in_lab(purpose: Purpose, progress: impl FnMut(&str)) -> Result<Self> {
         let change = |configuration: &mut Configuration| {
             configuration.check = purpose.check();
+            configuration.role = ROLE;
             configuration.write_service = WRITE_QUEUE.to_owned();
+            // The read service ends the file.
+            configuration.read_service = http_service(address::HTTP);
             configuration.top = format!("web = {{ listen = \"{WEB_PAGE}\" }}");
         };
         let deployment = Deployment::start_with(&purpose.spec(), change, progress)?;
@@ -100,6 +107,7 @@ impl Demo {
             cluster: deployment.cluster,
             write: address::WRITE,
             read: address::READ,
+            http: address::HTTP,
             web: WEB_PAGE,
             network: Network::Lab(Box::new(deployment.lab)),
         })
@@ -122,6 +130,7 @@ impl Demo {
             cluster,
             write: loopback.write(),
             read: loopback.read(),
+            http: loopback.http(),
             web: loopback.web(),
             network: Network::Loopback(loopback),
         })
@@ -173,13 +182,14 @@ fn proxy_toml(loopback: &Loopback, cluster: &RaftCluster, check: &str) -> String
     };
     let servers: String = cluster.ids().map(server).collect();
     let (write, read, web) = (loopback.write(), loopback.read(), loopback.web());
+    let http = http_service(loopback.http());
     format!(
         r#"hook = "none"
 web = {{ listen = "{web}" }}
 
 [pool.{POOL}]
 check = {{ type = "http", {check} }}
-role = {{ leader = "/primary", replica = "/replica" }}
+role = {{ {ROLE} }}
 server = [
 {servers}]
 
@@ -193,6 +203,21 @@ route = "leader"
 listen = "{read}"
 pool = "{POOL}"
 route = "replicas-first"
+{http}"#
+    )
+}
+
+/// Returns the section of the service that selects a server for each request.
+fn http_service(listen: SocketAddrV4) -> String {
+    format!(
+        r#"
+[service.kv-http]
+listen = "{listen}"
+pool = "{POOL}"
+mode = "http"
+route = "leader"
+reads = "replicas-first"
+{WRITE_QUEUE}
 "#
     )
 }

@@ -2,6 +2,7 @@
 
 mod connections;
 mod repetition;
+mod transfer;
 
 use std::collections::BTreeMap;
 use std::net::TcpStream;
@@ -45,7 +46,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs the tour and prints PASS or FAIL for each step.
 pub fn tour() -> Result<Outcome> {
-    println!("Tour of lb: three Raft nodes, one address for writes and one for reads.");
+    println!(
+        "Tour of lb: three Raft nodes, a port for writes, one for reads, and an HTTP port for both."
+    );
     match lb_lab::privilege::is_privileged() {
         true => {
             println!("The client is behind a NAT, and lb has the restrictions of lb.service.\n")
@@ -81,6 +84,9 @@ pub fn tour() -> Result<Outcome> {
         tour.repeat(Disturbance::LeaderLosesRole, Tour::kill_leader)
     })?;
     tour.step("the killed node returns", Tour::restart)?;
+    tour.step("one HTTP connection outlasts a transfer", |tour| {
+        tour.repeat(Disturbance::SecondLeaderLosesRole, Tour::transfer)
+    })?;
     tour.step("lb counts all connections", Tour::stats)?;
     tour.finish()
 }
@@ -204,11 +210,8 @@ impl Tour {
         let write = self.demo.write;
         let counts_by_node = self.client().enter(|| {
             count_answers(|number| {
-                let body = json!({ "key": tour_key(number), "value": tour_value(number) });
                 let mut connection = Connection::open(write, STEP_TIMEOUT)?;
-                let answer = connection.request("POST", "/kv", Some(&body))?;
-                ensure!(answer.status == 200, "status {}", answer.status);
-                node_of(&answer)
+                write_value(&mut connection, &tour_key(number), &tour_value(number))
             })
         })?;
         ensure!(
@@ -227,15 +230,7 @@ impl Tour {
         let counts_by_node = self.client().enter(|| {
             count_answers(|number| {
                 let mut connection = Connection::open(read, STEP_TIMEOUT)?;
-                let answer =
-                    connection.request("GET", &format!("/kv/{}", tour_key(number)), None)?;
-                ensure!(answer.status == 200, "status {}", answer.status);
-                let value = &answer.json()["value"];
-                ensure!(
-                    *value == tour_value(number),
-                    Conclusive(format!("wrong value: {value}"))
-                );
-                node_of(&answer)
+                expect_value(&mut connection, &tour_key(number), &tour_value(number))
             })
         })?;
         let replicas = self.demo.cluster.ids().filter(|&id| id != leader);
@@ -386,6 +381,24 @@ fn tour_value(number: usize) -> String {
     format!("value {number}")
 }
 
+/// Writes a value, and returns the node that has answered.
+fn write_value(connection: &mut Connection, key: &str, value: &str) -> Result<usize> {
+    let body = json!({ "key": key, "value": value });
+    node_of(&connection.request("POST", "/kv", Some(&body))?)
+}
+
+/// Checks that `key` has the `expected` value, and returns the node that has answered.
+fn expect_value(connection: &mut Connection, key: &str, expected: &str) -> Result<usize> {
+    let answer = connection.request("GET", &format!("/kv/{key}"), None)?;
+    let node = node_of(&answer)?;
+    let value = &answer.json()["value"];
+    ensure!(
+        *value == expected,
+        Conclusive(format!("wrong value: {value}"))
+    );
+    Ok(node)
+}
+
 /// Sends [`REQUESTS`] requests and returns how many each node has answered.
 fn count_answers(
     mut request: impl FnMut(usize) -> Result<usize>,
@@ -398,7 +411,14 @@ fn count_answers(
     Ok(counts_by_node)
 }
 
+/// Returns the node that has sent a successful answer.
 fn node_of(answer: &lb_lab::http::Response) -> Result<usize> {
+    ensure!(
+        answer.status == 200,
+        "status {}: {}",
+        answer.status,
+        String::from_utf8_lossy(&answer.body).trim()
+    );
     let id = answer
         .header("x-raft-node")
         .context("the response contains no node ID")?;

@@ -52,7 +52,7 @@ fn usage(demo: &Demo) -> Result<String> {
     let cluster = &demo.cluster;
     let leader = cluster.wait_for_leader(None, Duration::from_secs(5))?;
     let pid = cluster.pid(leader).unwrap_or_default();
-    let (write, read, web) = (demo.write, demo.read, demo.web);
+    let (write, read, http, web) = (demo.write, demo.read, demo.http, demo.web);
     let lb = binaries::find("lb")?;
     let lb = lb.display();
     let raft_node = binaries::find("raft-node")?;
@@ -80,6 +80,10 @@ The lab is running. Commands for another terminal on this machine{user}:
   read (from a replica)    curl -i http://{read}/kv/greeting
   which node answers       for i in 1 2 3 4 5 6; do curl -s http://{read}/whoami; echo; done
   write with retries       {raft_node} client --endpoint http://{write} put greeting hello
+
+  one port for both        curl -i http://{http}/kv/greeting      (a POST goes to the leader)
+  on one kept connection   curl -s -w '\n' 'http://{http}/whoami?[1-6]'
+  transfer the leadership  {raft_node} client --endpoint http://{http} transfer
 
   live view in a browser   http://{web}/
   state of lb              {lb} status --socket {socket}

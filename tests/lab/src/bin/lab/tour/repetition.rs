@@ -26,6 +26,9 @@ pub enum Disturbance {
     AnyChange,
     /// A running leader loses its role. For the step that causes an election itself.
     LeaderLosesRole,
+    /// A running leader loses its role after another one has. For the step that transfers the
+    /// leadership itself.
+    SecondLeaderLosesRole,
 }
 
 /// The roles that each node has had so far, oldest first.
@@ -41,15 +44,18 @@ impl RoleHistory {
 
     /// Returns a node that has had this disturbance since `earlier` was read.
     pub fn find_disturbed_node(&self, earlier: &Self, disturbance: Disturbance) -> Option<usize> {
-        self.0.iter().find_map(|(&id, roles)| {
+        let changes = self.0.iter().flat_map(|(&id, roles)| {
             let known = earlier.0[&id].len();
-            let mut changes = roles.windows(2).skip(known.saturating_sub(1));
-            let is_disturbed = changes.any(|change| match disturbance {
-                Disturbance::AnyChange => true,
-                Disturbance::LeaderLosesRole => change[0] == Role::Leader,
-            });
-            is_disturbed.then_some(id)
-        })
+            let changes = roles.windows(2).skip(known.saturating_sub(1));
+            changes.map(move |change| (id, change[0]))
+        });
+        let (counts_any_role, planned) = match disturbance {
+            Disturbance::AnyChange => (true, 0),
+            Disturbance::LeaderLosesRole => (false, 0),
+            Disturbance::SecondLeaderLosesRole => (false, 1),
+        };
+        let mut changes = changes.filter(|&(_, old)| counts_any_role || old == Role::Leader);
+        changes.nth(planned).map(|(id, _)| id)
     }
 }
 
@@ -75,6 +81,17 @@ mod tests {
     #[test]
     fn the_election_after_the_kill_does_not_disturb_its_step() {
         assert_eq!(disturbances(&[Replica, Unknown, Leader], 1), [true, false]);
+    }
+
+    #[test]
+    fn only_a_further_loss_disturbs_the_transfer() {
+        let earlier = RoleHistory([(1, vec![Leader]), (2, vec![Replica])].into());
+        let find = |successor: &[Role]| {
+            let later = RoleHistory([(1, vec![Leader, Replica]), (2, successor.to_vec())].into());
+            later.find_disturbed_node(&earlier, Disturbance::SecondLeaderLosesRole)
+        };
+        assert_eq!(find(&[Replica, Unknown, Leader]), None);
+        assert_eq!(find(&[Replica, Leader, Unknown]), Some(2));
     }
 
     #[test]
