@@ -95,6 +95,9 @@ pub struct PauseResponse {
     /// One service for each listener. After `POST /v1/resume`, the list is empty if the service was
     /// not paused.
     pub services: Vec<ServiceName>,
+    /// After `POST /v1/pause`: the services in the mode `http` whose writes wait, too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub held: Vec<ServiceName>,
     /// The answers of the other balancers. Empty without `[peers]`, and with `local`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<Confirmation>,

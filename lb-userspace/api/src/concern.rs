@@ -8,11 +8,12 @@ mod peers;
 mod turned_away;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use down::{down_servers, harmless_down_servers};
 use lb_common::tables::verdict::Reason;
-use lb_config::{Route, words};
+use lb_config::{Mode, Route, ServiceName, words};
 pub use peers::lasting;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +30,9 @@ const USAGE_WARNING_PERCENT: u64 = 90;
 
 /// Maximum number of names that a message lists. Further names are only counted.
 const NAMES_MAX: usize = 3;
+
+/// If the busiest server has fewer connections, an imbalance is only a note.
+const FEW_CONNECTIONS: u64 = 10;
 
 // Sections of the manual for several messages.
 const CHECK_RESULTS: &str = "guides/checks.md#check-results";
@@ -165,7 +169,7 @@ impl Status {
         concerns.extend(pools().flat_map(harmless_down_servers));
         concerns.extend(pools().filter_map(|pool| pool.read_note.clone()));
         concerns.extend(self.merged_moves().iter().map(remaining_sessions));
-        concerns.extend(self.services.iter().filter_map(uneven_load));
+        concerns.extend(self.uneven_loads());
         concerns.sort_by_key(|concern| concern.urgency);
         concerns
     }
@@ -237,12 +241,82 @@ impl Status {
             let seconds = service.resumes_in_ms?.div_ceil(1000);
             let remaining = humantime::format_duration(Duration::from_secs(seconds));
             let name = &service.name;
+            let summary = match (&service.paused_with, service.mode) {
+                (Some(paused), _) => {
+                    format!("The writes of {name} wait, because {paused} is paused.")
+                }
+                (None, Mode::Http) => {
+                    format!("{name} is paused for another {remaining}: new requests wait.")
+                }
+                (None, _) => {
+                    format!("{name} is paused for another {remaining}: new connections wait.")
+                }
+            };
+            let paused = service.paused_with.as_ref().unwrap_or(name);
             Some(important_concern(
-                format!("{name} is paused for another {remaining}: new connections wait."),
-                format!("`lb resume {name}` ends the pause."),
+                summary,
+                format!("`lb resume {paused}` ends the pause."),
                 "guides/changes.md#pause-a-service",
             ))
         })
+    }
+
+    /// Returns a message for each service with an uneven load.
+    pub fn uneven_loads(&self) -> impl Iterator<Item = Concern> {
+        let services = self.services.iter().filter(|it| it.is_imbalanced);
+        services.filter_map(|service| self.uneven_load(service))
+    }
+
+    fn uneven_load(&self, service: &ServiceStatus) -> Option<Concern> {
+        let name = &service.name;
+        // The readers can be on a server that gets no new connections, such as a promoted follower.
+        let others = self.fates.iter().filter(|it| it.service == *name);
+        let others = others.map(|it| (it.connections, &it.server));
+        let targets = service
+            .targets
+            .iter()
+            .map(|it| (it.connections, &it.server));
+        let (fewest, idlest) = targets.clone().min()?;
+        let (most, busiest) = targets.chain(others).max()?;
+        let mut mend = format!("`lb rebalance {}` evens them out.", name.without_address());
+        if self
+            .pool(&service.pool)
+            .is_some_and(|pool| pool.may_speak_http)
+        {
+            mend +=
+                " If the clients speak HTTP, a service with mode = \"http\" spreads each request.";
+        }
+        Some(Concern {
+            urgency: if most < FEW_CONNECTIONS {
+                Urgency::Note
+            } else {
+                Urgency::Soon
+            },
+            what: format!(
+                "The connections of {name} are uneven: {busiest} has {most}, and {idlest} has {fewest}."
+            ),
+            mend,
+            manual: "guides/connection-pools.md#rebalance-a-service".to_owned(),
+        })
+    }
+
+    /// Returns the note about a client that has begun a TLS handshake with a service in the mode `http`.
+    pub fn tls_note(&self, name: &ServiceName, client: IpAddr) -> Option<Concern> {
+        let pool = &self.services.iter().find(|it| it.name == *name)?.pool;
+        let services = self.merged_services().into_iter();
+        let ports = services.filter(|it| it.pool == *pool && it.mode != Mode::Http);
+        let ports = Vec::from_iter(ports.map(|it| format!("{} at {}", it.name, it.listen)));
+        let ports = match ports.is_empty() {
+            true => "add a service without mode = \"http\"".to_owned(),
+            false => format!("use {}", ports.join(" or ")),
+        };
+        Some(note(
+            format!("{client} has begun a TLS handshake with {name}, which only reads plain HTTP."),
+            format!(
+                "Let the client use http://. If the servers speak TLS, {ports}: at layer 4, lb passes TLS through."
+            ),
+            "guides/http.md",
+        ))
     }
 
     /// Returns a problem with the pool's leader, unless [`Self::services_without_targets`] reports
@@ -326,27 +400,6 @@ fn remaining_sessions(target: &MovingStatus) -> Concern {
         ),
         "guides/failover.md#readers",
     )
-}
-
-fn uneven_load(service: &ServiceStatus) -> Option<Concern> {
-    if !service.is_imbalanced {
-        return None;
-    }
-    let mut targets = Vec::from_iter(&service.targets);
-    targets.sort_by_key(|target| target.connections);
-    let (fewest, most) = targets.first().zip(targets.last())?;
-    Some(Concern {
-        urgency: Urgency::Soon,
-        what: format!(
-            "The connections of {} are uneven: {} has {}, and {} has {}.",
-            service.name, most.server, most.connections, fewest.server, fewest.connections
-        ),
-        mend: format!(
-            "`lb rebalance {}` evens them out.",
-            service.name.without_address()
-        ),
-        manual: "guides/connection-pools.md#rebalance-a-service".to_owned(),
-    })
 }
 
 /// Returns why a pool has no leader, and how to fix it.

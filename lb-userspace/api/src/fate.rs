@@ -10,6 +10,9 @@ pub struct FateStatus {
     pub id: u32,
     /// Name of the service. If it is no longer configured: its VIP and port.
     pub service: ServiceName,
+    /// True if the target is for the reads of the service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_for_reads: bool,
     /// Name of the server. If it is no longer configured: its address.
     pub server: ServerName,
     /// Open connections.

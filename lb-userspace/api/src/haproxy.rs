@@ -11,11 +11,11 @@ use std::fmt::Write as _;
 
 pub use admin::HaproxyAction;
 pub use commands::interpret_haproxy_command;
-use lb_config::{PoolName, Route, ServerName, ServiceName};
+use lb_config::{Mode, PoolName, Route, ServerName, ServiceName};
 
 use super::{
-    PoolStatus, Role, ServerState, ServerStatus, ServiceStats, ServiceStatus, Stats, Status,
-    TargetStats, printable,
+    PoolStatus, RequestCounts, Role, ServerState, ServerStatus, ServiceStats, ServiceStatus, Stats,
+    Status, TargetStats, printable,
 };
 
 /// Columns in HAProxy's order, with their content in `lb`. Empty: not available in `lb`.
@@ -27,13 +27,19 @@ pub const COLUMNS: [(&str, &str); 80] = [
         "for a backend: connections that wait for a server; for a server: 0",
     ),
     ("qmax", "the largest value of `qcur`"),
-    ("scur", "open connections"),
+    (
+        "scur",
+        "open connections; for a server in the mode `http`: open requests",
+    ),
     ("smax", "the largest value of `scur`"),
     (
         "slim",
         "the limit of open connections; for a service without one: the limit of `lb`",
     ),
-    ("stot", "accepted connections"),
+    (
+        "stot",
+        "accepted connections; for a server in the mode `http`: requests",
+    ),
     ("bin", "bytes from clients"),
     ("bout", "bytes to clients"),
     (
@@ -41,7 +47,10 @@ pub const COLUMNS: [(&str, &str); 80] = [
         "connections that access rules or limits for the client reject",
     ),
     ("dresp", "0: answers of servers are never rejected"),
-    ("ereq", "0: `lb` does not read requests"),
+    (
+        "ereq",
+        "in the mode `http`: requests that `lb` has answered itself; otherwise 0",
+    ),
     (
         "econ",
         "connections that the server refused; for a backend: these, and rejected connections that \
@@ -49,7 +58,8 @@ pub const COLUMNS: [(&str, &str); 80] = [
     ),
     (
         "eresp",
-        "RST packets of the server for connections that it had accepted",
+        "RST packets of the server for connections that it had accepted, and requests that it has not \
+         answered",
     ),
     (
         "wretr",
@@ -57,7 +67,7 @@ pub const COLUMNS: [(&str, &str); 80] = [
     ),
     (
         "wredis",
-        "for a backend: connections that were retried on another server; for a server: 0",
+        "repeats of requests; for a backend, also connections that were retried on another server",
     ),
     (
         "status",
@@ -95,7 +105,10 @@ pub const COLUMNS: [(&str, &str); 80] = [
         "throttle",
         "share of new connections in percent, during slow start",
     ),
-    ("lbtot", "connections to the server"),
+    (
+        "lbtot",
+        "connections to the server; in the mode `http`: requests",
+    ),
     ("tracked", ""),
     ("type", "0: frontend, 1: backend, 2: server"),
     ("rate", "connections in the last second"),
@@ -107,16 +120,34 @@ pub const COLUMNS: [(&str, &str); 80] = [
         "check_duration",
         "duration of the last check in milliseconds",
     ),
-    ("hrsp_1xx", ""),
-    ("hrsp_2xx", ""),
-    ("hrsp_3xx", ""),
-    ("hrsp_4xx", ""),
-    ("hrsp_5xx", ""),
-    ("hrsp_other", ""),
+    (
+        "hrsp_1xx",
+        "in the mode `http`: answers with a status of 1xx",
+    ),
+    (
+        "hrsp_2xx",
+        "in the mode `http`: answers with a status of 2xx",
+    ),
+    (
+        "hrsp_3xx",
+        "in the mode `http`: answers with a status of 3xx",
+    ),
+    (
+        "hrsp_4xx",
+        "in the mode `http`: answers with a status of 4xx",
+    ),
+    (
+        "hrsp_5xx",
+        "in the mode `http`: answers with a status of 5xx",
+    ),
+    ("hrsp_other", "in the mode `http`: 0"),
     ("hanafail", ""),
-    ("req_rate", ""),
+    (
+        "req_rate",
+        "for a frontend in the mode `http`: requests to its servers in the last second",
+    ),
     ("req_rate_max", ""),
-    ("req_tot", ""),
+    ("req_tot", "in the mode `http`: requests"),
     ("cli_abrt", ""),
     ("srv_abrt", ""),
     ("comp_in", ""),
@@ -150,12 +181,15 @@ pub const COLUMNS: [(&str, &str); 80] = [
     ("agent_health", ""),
     ("addr", "the server's address"),
     ("cookie", ""),
-    ("mode", "`tcp`"),
+    ("mode", "`http` for a service in that mode, otherwise `tcp`"),
     ("algo", "the algorithm, as in the configuration of `lb`"),
     ("conn_rate", ""),
     ("conn_rate_max", ""),
     ("conn_tot", "connections, including rejected ones"),
 ];
+
+/// The columns for [`RequestCounts::answers`].
+const ANSWER_COLUMNS: [&str; 5] = ["hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx"];
 
 /// Cells of a line, in the order of [`COLUMNS`].
 type Cells = Vec<(&'static str, String)>;
@@ -300,7 +334,8 @@ impl ServiceRows<'_> {
     fn frontend(&self) -> Cells {
         let accepted = self.count(|service| service.connections);
         let rejected = self.count(|service| service.refused);
-        vec![
+        let (requests, rate) = (self.requests(), self.sum(|target| target.load.rate));
+        let mut cells = vec![
             ("pxname", self.service.name.to_string()),
             ("svname", "FRONTEND".to_owned()),
             ("scur", self.open().to_string()),
@@ -311,7 +346,7 @@ impl ServiceRows<'_> {
             ("bout", self.sum(|target| target.bytes_out).to_string()),
             ("dreq", self.rejected_clients().to_string()),
             ("dresp", "0".to_owned()),
-            ("ereq", "0".to_owned()),
+            ("ereq", requests.errors.to_string()),
             ("status", "OPEN".to_owned()),
             ("pid", "1".to_owned()),
             ("iid", self.position.to_string()),
@@ -322,9 +357,11 @@ impl ServiceRows<'_> {
                 "rate_max",
                 self.count(|service| service.load.rate_max).to_string(),
             ),
-            ("mode", "tcp".to_owned()),
-            ("conn_tot", (accepted + rejected).to_string()),
-        ]
+        ];
+        self.add_requests(&mut cells, requests, Some(rate));
+        cells.push(("mode", self.mode().to_owned()));
+        cells.push(("conn_tot", (accepted + rejected).to_string()));
+        cells
     }
 
     fn server(&self, index: usize, server: &ServerStatus) -> Cells {
@@ -336,6 +373,10 @@ impl ServiceRows<'_> {
             ServerState::Up if self.has_wrong_role(server) => "NOLB",
             state => state.word(),
         };
+        let mut requests = RequestCounts::default();
+        for counts in self.all_traffic().filter_map(|it| it[index]?.requests) {
+            requests += counts;
+        }
         let flag = |condition: bool| u8::from(condition).to_string();
         let mut cells = vec![
             ("pxname", self.backend.to_owned()),
@@ -358,9 +399,9 @@ impl ServiceRows<'_> {
             ("bout", count(|target| target.bytes_out)),
             ("dresp", "0".to_owned()),
             ("econ", count(|target| target.refused)),
-            ("eresp", count(|target| target.resets)),
+            ("eresp", count(failed_answers)),
             ("wretr", "0".to_owned()),
-            ("wredis", "0".to_owned()),
+            ("wredis", requests.repeats.to_string()),
             ("status", status.to_owned()),
             ("weight", server.weight.to_string()),
             ("act", flag(!server.backup)),
@@ -381,6 +422,9 @@ impl ServiceRows<'_> {
         if let Some(check) = &server.check {
             cells.push(("check_status", check.code.clone()));
             cells.push(("check_duration", check.took_ms.to_string()));
+        }
+        self.add_requests(&mut cells, requests, None);
+        if let Some(check) = &server.check {
             let mut messages = vec![check.detail.clone()];
             messages.retain(|detail| !detail.is_empty());
             let first = server.first_failure.iter();
@@ -389,7 +433,7 @@ impl ServiceRows<'_> {
         }
         cells.push(("last_agt", server.agent.clone().unwrap_or_default()));
         cells.push(("addr", server.address.to_string()));
-        cells.push(("mode", "tcp".to_owned()));
+        cells.push(("mode", self.mode().to_owned()));
         cells
     }
 
@@ -409,7 +453,8 @@ impl ServiceRows<'_> {
         } else {
             ServerState::Up
         };
-        vec![
+        let requests = self.requests();
+        let mut cells = vec![
             ("pxname", self.backend.to_owned()),
             ("svname", "BACKEND".to_owned()),
             ("qcur", queue.waiting.to_string()),
@@ -429,11 +474,11 @@ impl ServiceRows<'_> {
                 "econ",
                 (rejected + self.sum(|target| target.refused)).to_string(),
             ),
-            ("eresp", self.sum(|target| target.resets).to_string()),
+            ("eresp", self.sum(failed_answers).to_string()),
             ("wretr", "0".to_owned()),
             (
                 "wredis",
-                self.count(|service| service.redispatched).to_string(),
+                (self.count(|service| service.redispatched) + requests.repeats).to_string(),
             ),
             ("status", status.to_string()),
             ("weight", weight.to_string()),
@@ -450,16 +495,56 @@ impl ServiceRows<'_> {
                 "rate_max",
                 self.count(|service| service.load.rate_max).to_string(),
             ),
-            ("qtime", queue.average_ms.to_string()),
-            ("mode", "tcp".to_owned()),
-            ("algo", self.service.algorithm.to_string()),
-        ]
+        ];
+        self.add_requests(&mut cells, requests, None);
+        cells.push(("qtime", queue.average_ms.to_string()));
+        cells.push(("mode", self.mode().to_owned()));
+        cells.push(("algo", self.service.algorithm.to_string()));
+        cells
+    }
+
+    fn services(&self) -> impl Iterator<Item = &ServiceStatus> {
+        let others = self.others.iter().map(|other| other.0);
+        [self.service].into_iter().chain(others)
+    }
+
+    fn reads_requests(&self) -> bool {
+        self.services().any(|service| service.mode == Mode::Http)
+    }
+
+    fn mode(&self) -> &'static str {
+        if self.reads_requests() { "http" } else { "tcp" }
+    }
+
+    /// Returns the requests of all services.
+    fn requests(&self) -> RequestCounts {
+        let others = self.others.iter().filter_map(|other| other.1);
+        let mut sum = RequestCounts::default();
+        for requests in self
+            .counts
+            .into_iter()
+            .chain(others)
+            .filter_map(|it| it.requests)
+        {
+            sum += requests;
+        }
+        sum
+    }
+
+    /// Adds the columns from `hrsp_1xx` to `req_tot`. HAProxy leaves them empty in its mode `tcp`.
+    fn add_requests(&self, cells: &mut Cells, requests: RequestCounts, rate: Option<u64>) {
+        if self.reads_requests() {
+            let answers = requests.answers().map(|count| count.to_string());
+            cells.extend(ANSWER_COLUMNS.into_iter().zip(answers));
+            cells.push(("hrsp_other", "0".to_owned()));
+            cells.extend(rate.map(|rate| ("req_rate", rate.to_string())));
+            cells.push(("req_tot", requests.total.to_string()));
+        }
     }
 
     /// Returns true if the server gets new connections.
     fn uses(&self, server: &ServerStatus) -> bool {
-        let others = self.others.iter().flat_map(|other| &other.0.targets);
-        let mut targets = self.service.targets.iter().chain(others);
+        let mut targets = self.services().flat_map(ServiceStatus::all_targets);
         targets.any(|target| target.server == server.name)
     }
 
@@ -496,7 +581,9 @@ impl ServiceRows<'_> {
     }
 
     fn open(&self) -> u64 {
-        self.sum(|target| target.open)
+        // The targets of the mode `http` count requests.
+        self.count(|service| service.open.unwrap_or(0))
+            + self.sum(|target| target.requests.map_or(target.open, |_| 0))
     }
 
     /// Returns the largest number of open connections. The maximum is only measured once per
@@ -513,6 +600,11 @@ impl ServiceRows<'_> {
             counts.sum()
         })
     }
+}
+
+/// Returns the column `eresp` of a target.
+fn failed_answers(target: &TargetStats) -> u64 {
+    target.resets + target.requests.map_or(0, |requests| requests.errors)
 }
 
 /// Writes a line, with each cell in its column.

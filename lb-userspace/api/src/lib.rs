@@ -54,13 +54,12 @@ pub use peer::{
 pub use rate::rate;
 pub use ready::{Fitness, Grade, Standing};
 pub use rebalance::{RebalanceRequest, RebalanceResponse, RebalancedServer};
-pub use requests::RequestCounts;
+pub use requests::{ReadsStatus, RequestCounts, service_label};
 use serde::{Deserialize, Serialize};
 pub use sessions::{BusySessions, MovingStatus, OpenWork, SessionQuery};
 pub use text::{count, printable};
 pub use trace::{Trace, TraceClient, TraceOutcome, TraceQuery, TraceServer, TraceShare, TraceStep};
 
-/// Default for agents that do not report a weight.
 /// `GET /v1/status`: the current state of the agent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
@@ -199,6 +198,9 @@ pub struct DrainingStatus {
     pub id: u32,
     /// Name of the service. If it is no longer configured: its VIP and port.
     pub service: ServiceName,
+    /// True if the target is for the reads of the service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_for_reads: bool,
     /// Name of the server. If it is no longer configured: its address.
     pub server: ServerName,
     /// Pool of the server. `None`: the service is no longer configured.
@@ -233,14 +235,25 @@ pub struct ServiceStatus {
     /// For a paused service: time until it resumes by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumes_in_ms: Option<u64>,
-    /// Targets for new connections, ordered by server.
+    /// In the mode `http`: the service whose pause holds the writes of this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused_with: Option<ServiceName>,
+    /// Targets for new connections, ordered by server. With `reads`: the targets for writes.
     pub targets: Vec<TargetStatus>,
-    /// Open connections, including those to servers that get no new ones.
+    /// The route and the targets of reads. `None`: reads have no route of their own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reads: Option<ReadsStatus>,
+    /// In the mode `http`: its requests. The first listener of a wildcard has those of all listeners.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests: Option<RequestCounts>,
+    /// Open connections, including those to servers that get no new ones. In the mode `http`: the
+    /// connections of the clients.
     pub connections: u64,
-    /// True if a target has had far fewer connections than its share for a minute.
+    /// True if, for a minute, a target has had far fewer connections than its share, or one server has
+    /// had all of several connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_imbalanced: bool,
-    /// Its queue. `None`: the service has no queue.
+    /// Its queue. In the mode `http`, it counts reads and writes. `None`: the service has no queue.
     pub queue: Option<QueueStatus>,
     /// True if connections only wait for a server that is full, and are rejected if there is none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -270,6 +283,21 @@ pub struct QueueStatus {
     pub unanswered: u64,
     /// Connections that the client gave up.
     pub abandoned: u64,
+}
+
+impl QueueStatus {
+    /// Adds the counts of another queue.
+    pub fn merge(&mut self, other: Self) {
+        let waited_ms = self.average_ms * self.admitted + other.average_ms * other.admitted;
+        self.waiting += other.waiting;
+        self.waiting_max = self.waiting_max.max(other.waiting_max).max(self.waiting);
+        self.longest_ms = self.longest_ms.max(other.longest_ms);
+        self.admitted += other.admitted;
+        self.average_ms = waited_ms / self.admitted.max(1);
+        self.rejected += other.rejected;
+        self.unanswered += other.unanswered;
+        self.abandoned += other.abandoned;
+    }
 }
 
 words! {
@@ -304,7 +332,7 @@ pub struct TargetStatus {
     pub server: ServerName,
     /// Address for connections.
     pub address: SocketAddr,
-    /// Open connections, from the agent's last count.
+    /// Open connections, from the agent's last count. In the mode `http`: open requests.
     pub connections: u64,
     /// True if the server passes its checks, but does not answer the clients.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -355,6 +383,9 @@ pub struct PoolStatus {
     /// True if a switchover loses the writes of open connections, so that a pause with a command drains them.
     #[serde(default)]
     pub loses_writes_in_switchover: bool,
+    /// False if its checks show that the servers are databases, or need TLS.
+    #[serde(default)]
+    pub may_speak_http: bool,
     /// The parts of messages that depend on its system.
     pub advice: lb_config::Advice,
     /// The servers, in the order of the configuration file or of the member list.
@@ -545,6 +576,12 @@ pub struct ServiceStats {
     /// Connections that were retried on another server, because a server refused them or did not
     /// answer.
     pub redispatched: u64,
+    /// In the mode `http`: the open connections of the clients.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub open: Option<u64>,
+    /// In the mode `http`: its requests. The first listener of a wildcard has those of all listeners.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests: Option<RequestCounts>,
     /// Rate and maxima.
     pub load: LoadStats,
 }
@@ -561,7 +598,8 @@ pub struct LoadStats {
     pub rate_max: u64,
 }
 
-/// Traffic of a target.
+/// Traffic of a target. In the mode `http`, each request counts as a connection, and a server has one
+/// entry for reads and writes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TargetStats {
     /// Name of the service.
@@ -590,8 +628,37 @@ pub struct TargetStats {
     /// RST packets of the server for connections that it had accepted. A connection can have
     /// several.
     pub resets: u64,
+    /// In the mode `http`: the requests that the server has got.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests: Option<RequestCounts>,
     /// Rate and maxima.
     pub load: LoadStats,
+}
+
+impl TargetStats {
+    /// Adds the counts of another target of the same server.
+    pub fn merge(&mut self, other: &Self) {
+        self.open += other.open;
+        self.connections += other.connections;
+        self.packets_in += other.packets_in;
+        self.bytes_in += other.bytes_in;
+        self.packets_out += other.packets_out;
+        self.bytes_out += other.bytes_out;
+        self.refused += other.refused;
+        self.cut_off += other.cut_off;
+        self.resets += other.resets;
+        if let Some(requests) = other.requests {
+            *self.requests.get_or_insert_default() += requests;
+        }
+        self.load.rate += other.load.rate;
+        // The two maxima may be from different times.
+        self.load.rate_max = self
+            .load
+            .rate_max
+            .max(other.load.rate_max)
+            .max(self.load.rate);
+        self.load.open_max = self.load.open_max.max(other.load.open_max);
+    }
 }
 
 /// Usage of the connection tables. Each connection has two entries ("flows").

@@ -88,6 +88,9 @@ pub struct Difference {
 pub struct DrainingTarget {
     /// Name of the service.
     pub service: ServiceName,
+    /// True if the target is for the reads of the service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_for_reads: bool,
     /// Pool of the server. `None`: the service is no longer configured.
     pub pool: Option<PoolName>,
     /// Name of the server.
@@ -121,6 +124,7 @@ impl From<DrainingStatus> for DrainingTarget {
     fn from(target: DrainingStatus) -> Self {
         Self {
             service: target.service,
+            is_for_reads: target.is_for_reads,
             pool: target.pool,
             server: target.server,
             reset_failed: false,

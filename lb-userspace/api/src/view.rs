@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use lb_config::wildcard_of;
 
-use crate::{CheckCause, PoolStatus, Role, ServerState, ServerStatus, ServiceStatus, Status};
+use crate::{
+    CheckCause, PoolStatus, Role, ServerState, ServerStatus, ServiceStatus, Stats, Status,
+    TargetStatus,
+};
 
 impl Status {
     /// Returns the services, with one entry for all listeners of a wildcard.
@@ -24,6 +27,46 @@ impl Status {
             }
         }
         merged
+    }
+}
+
+impl ServiceStatus {
+    /// Returns the targets of `route`, and then those of `reads`. A server can be in both.
+    pub fn all_targets(&self) -> impl Iterator<Item = &TargetStatus> {
+        let reads = self.reads.iter().flat_map(|reads| &reads.targets);
+        self.targets.iter().chain(reads)
+    }
+
+    /// Returns the servers for display, at most `limit` of each route: `n1; reads (any): n1 n2 +3`.
+    pub fn describe_targets(&self, limit: usize) -> String {
+        let list = |targets: &[TargetStatus]| {
+            let shown = targets.iter().take(limit);
+            let mut names = Vec::from_iter(shown.map(|target| target.server.to_string()));
+            match targets.len() {
+                0 => names.push("-".to_owned()),
+                all if all > limit => names.push(format!("+{}", all - limit)),
+                _ => {}
+            }
+            names.join(" ")
+        };
+        let targets = list(&self.targets);
+        match &self.reads {
+            Some(reads) => format!(
+                "{targets}; reads ({}): {}",
+                reads.route,
+                list(&reads.targets)
+            ),
+            None => targets,
+        }
+    }
+}
+
+impl Stats {
+    /// Returns the open connections of all clients. The targets of the mode `http` count requests instead.
+    pub fn open_connections(&self) -> u64 {
+        let of_http = self.services.iter().filter_map(|service| service.open);
+        let others = self.targets.iter().filter(|it| it.requests.is_none());
+        of_http.chain(others.map(|target| target.open)).sum()
     }
 }
 

@@ -274,6 +274,10 @@ impl Notice {
     }
 }
 
+fn label(service: &ServiceName) -> String {
+    lb_api::service_label(service, service.is_for_reads())
+}
+
 impl fmt::Display for Notice {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -396,6 +400,7 @@ impl fmt::Display for Notice {
                 state,
                 after_pause,
             } => {
+                let service = label(service);
                 let after = if *after_pause { " after its pause" } else { "" };
                 match state {
                     ServiceState::NoTarget => write!(out, "service {service} has no server{after}"),
@@ -427,7 +432,7 @@ impl fmt::Display for Notice {
                     humantime::format_duration(Duration::from_millis(duration.as_millis() as u64))
                 };
                 let plural = if *connections == 1 { "" } else { "s" };
-                write!(out, "service {service}")?;
+                write!(out, "service {}", label(service))?;
                 match resumed_after {
                     Some(after) => write!(
                         out,
@@ -457,12 +462,14 @@ impl fmt::Display for Notice {
                 service,
                 server: Some(server),
             } => {
+                let service = label(service);
                 write!(out, "no free target ID for {server} in service {service}")
             }
             Self::TablesFull {
                 service,
                 server: None,
             } => {
+                let service = label(service);
                 write!(
                     out,
                     "no room in the BPF maps for service {service}; stop lb with SIGTERM and start it again"

@@ -12,6 +12,9 @@ use crate::tables::installed::{KernelTables, TargetEntry};
 /// An imbalance is reported after this time. Short connections even out sooner.
 const LASTING: Duration = Duration::from_mins(1);
 
+/// From this number on, it is an imbalance if one server has all connections.
+const SEVERAL: u64 = 3;
+
 /// The connections of a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Load {
@@ -77,11 +80,24 @@ pub(crate) fn connections_to_close(loads: &[Load], algorithm: Algorithm) -> Vec<
         .collect()
 }
 
+fn is_imbalanced(loads: &[Load]) -> bool {
+    let serving = Vec::from_iter(loads.iter().copied().filter(|load| load.weight > 0));
+    serving.len() > 1 && (has_idle_target(&serving) || has_all_on_one_target(loads))
+}
+
 /// Returns true if a target has less than half of its share, and chance does not explain this: the
 /// square root of the share is about one standard deviation.
-fn is_imbalanced(loads: &[Load]) -> bool {
+fn has_idle_target(loads: &[Load]) -> bool {
     let mut with_shares = loads.iter().zip(shares(loads));
     with_shares.any(|(load, share)| 2 * load.open < share && (share - load.open).pow(2) > 4 * share)
+}
+
+/// Returns true if one target has all of several connections. Even if that is chance, clients that keep
+/// their connections never change it.
+fn has_all_on_one_target(loads: &[Load]) -> bool {
+    let total: u64 = loads.iter().map(|load| load.open).sum();
+    let mut with_shares = loads.iter().zip(shares(loads));
+    total >= SEVERAL && with_shares.any(|(load, share)| load.open == total && total > share)
 }
 
 /// The services with an uneven load, and when it has begun.
@@ -92,11 +108,7 @@ impl Imbalances {
     /// Adds a measurement. `open` is indexed by target ID.
     pub fn update(&mut self, now: Instant, installed: &KernelTables, open: &[u64]) {
         let mut services: BTreeMap<SocketAddr, Vec<Load>> = BTreeMap::new();
-        for (&id, target) in installed
-            .targets
-            .iter()
-            .filter(|(_, target)| target.accepts)
-        {
+        for (&id, target) in installed.targets.iter() {
             let loads = services.entry(target.listen).or_default();
             loads.extend(Load::of(id, target, open));
         }
@@ -156,7 +168,11 @@ mod tests {
     fn only_a_large_difference_is_an_imbalance() {
         for (open, weights, expected) in [
             ([0, 0], [1, 1], false),
-            ([4, 0], [1, 1], false),
+            ([2, 0], [1, 1], false),
+            ([3, 0], [1, 1], true),
+            ([3, 0], [9, 1], false),
+            ([3, 0], [0, 1], false),
+            ([4, 1], [1, 1], false),
             ([10, 0], [1, 1], true),
             ([8, 2], [1, 1], false),
             ([700, 300], [1, 1], false),
@@ -165,5 +181,8 @@ mod tests {
         ] {
             assert_eq!(is_imbalanced(&loads(&open, &weights)), expected, "{open:?}");
         }
+        // The readers have stayed on a promoted follower.
+        assert!(is_imbalanced(&loads(&[3, 0, 0], &[0, 1, 1])));
+        assert!(!is_imbalanced(&loads(&[30, 1, 1], &[0, 1, 1])));
     }
 }

@@ -50,7 +50,7 @@ use lb_kernel::firewall::{Detours, ListenerFilter};
 use lb_kernel::flows::{Connection, ConnectionFilter};
 use lb_kernel::quiet::QuietOrders;
 use lb_kernel::sockets::ProxyHook;
-pub use log::LogBuffer;
+pub use log::{LogBuffer, LogEntry, LoggedRequest};
 use parking_lot::Mutex;
 pub use policy::Policy;
 use requests::{Lender, SharedLender};

@@ -1,8 +1,10 @@
 //! The proxy's records for the connection log. They have the format of the kernel's records.
 
 use std::collections::VecDeque;
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use lb_common::policy::connection_log::is_sampled;
 use lb_common::tables::SharedSelection as _;
@@ -18,6 +20,83 @@ use super::tables::now_us;
 
 /// Maximum number of records that wait for the log's thread. Further records are lost, and counted.
 const RECORDS_MAX: usize = 15_000;
+
+/// Maximum length of a request's method and of its path in the log, in bytes. This limits the buffer.
+const METHOD_MAX: usize = 32;
+const PATH_MAX: usize = 1024;
+
+/// The data for one line of the log.
+pub struct LogEntry {
+    /// The connection. For a request, only its addresses and the times of the request are set.
+    pub ended: EndedConnection,
+    /// `None` for the line of a connection.
+    pub request: Option<Box<LoggedRequest>>,
+}
+
+/// A request that has ended.
+pub struct LoggedRequest {
+    /// The method.
+    pub method: String,
+    /// The path. The query is never logged, because it can contain secrets.
+    pub path: String,
+    /// The status that the client got. `None`: its connection has ended before.
+    pub status: Option<u16>,
+    /// The field `error` of an answer of `lb` itself.
+    pub error: Option<&'static str>,
+    /// True if a server was selected.
+    pub has_server: bool,
+    /// How often it was sent again.
+    pub repeats: u8,
+    /// How long it has waited for a server.
+    pub waited: Duration,
+}
+
+impl From<lb_http::Record> for LogEntry {
+    fn from(record: lb_http::Record) -> Self {
+        // These are copies, because the originals keep the whole head of the request in memory.
+        let shorten = |text: &str, max| text[..text.floor_char_boundary(max)].to_owned();
+        let (client, client_port) = parts(Some(record.addresses.client));
+        let (vip, vip_port) = parts(Some(record.addresses.listen));
+        let (server, server_port) = parts(record.server);
+        let ended_us = now_us();
+        let request = LoggedRequest {
+            method: shorten(record.method.as_str(), METHOD_MAX),
+            // A quote would end the field in the text format.
+            path: shorten(&record.uri.path().replace('"', "%22"), PATH_MAX),
+            status: record.status.map(|status| status.as_u16()),
+            error: record.error,
+            has_server: record.server.is_some(),
+            repeats: record.repeats,
+            waited: record.waited,
+        };
+        Self {
+            ended: EndedConnection {
+                ended_us,
+                opened_us: ended_us.saturating_sub(record.duration.as_micros() as u64),
+                client,
+                vip,
+                server,
+                client_port,
+                vip_port,
+                server_port,
+                ..EndedConnection::default()
+            },
+            request: Some(Box::new(request)),
+        }
+    }
+}
+
+impl From<EndedConnection> for LogEntry {
+    fn from(ended: EndedConnection) -> Self {
+        let request = None;
+        Self { ended, request }
+    }
+}
+
+fn parts(address: Option<SocketAddr>) -> (Ipv6, Port) {
+    let parts = address.map(|address| (mapped_address(address.ip()), Port::new(address.port())));
+    parts.unwrap_or_default()
+}
 
 /// A connection that has ended.
 pub(super) struct Record {
@@ -40,8 +119,7 @@ pub struct LogBuffer(Mutex<State>, AtomicBool);
 #[derive(Default)]
 struct State {
     sampling: LogSampling,
-    records: VecDeque<EndedConnection>,
-    requests: VecDeque<lb_http::Record>,
+    records: VecDeque<LogEntry>,
     counters: LogCounters,
 }
 
@@ -52,7 +130,7 @@ impl LogBuffer {
         state.sampling = sampling;
         self.1.store(!sampling.is_off(), Ordering::Relaxed);
         if sampling.is_off() {
-            (state.records, state.requests) = Default::default();
+            state.records = VecDeque::new();
         }
     }
 
@@ -61,14 +139,20 @@ impl LogBuffer {
     }
 
     pub(super) fn add_request(&self, record: lb_http::Record) {
-        let mut state = self.0.lock();
-        if state.requests.len() < RECORDS_MAX {
-            state.requests.push_back(record);
+        let sampling = self.0.lock().sampling;
+        let one_in = match record.error {
+            Some(_) => sampling.refused,
+            None => sampling.ended,
+        };
+        // A hash of the addresses would select all requests of a kept connection, or none. A counter would
+        // fall in step with round robin.
+        if one_in > 0 && RandomState::new().hash_one(0).is_multiple_of(one_in.into()) {
+            self.push(record.into());
         }
     }
 
     /// Removes the oldest record, and returns it.
-    pub fn next(&self) -> Option<EndedConnection> {
+    pub fn next(&self) -> Option<LogEntry> {
         self.0.lock().records.pop_front()
     }
 
@@ -87,14 +171,16 @@ impl LogBuffer {
             true => is_sampled(one_in, &record.request.key::<Ipv4>()),
             false => is_sampled(one_in, &record.request.key::<Ipv6>()),
         };
-        if !is_logged {
-            return;
+        if is_logged {
+            self.push(record.to_entry(policy).into());
         }
-        let ended = record.to_entry(policy);
+    }
+
+    fn push(&self, entry: LogEntry) {
         let mut state = self.0.lock();
         if state.records.len() < RECORDS_MAX {
             state.counters.submitted += 1;
-            state.records.push_back(ended);
+            state.records.push_back(entry);
         } else {
             state.counters.lost += 1;
         }
@@ -116,11 +202,6 @@ impl Record {
     }
 
     fn to_entry(&self, policy: &Policy) -> EndedConnection {
-        let parts = |address: Option<SocketAddr>| {
-            let parts =
-                address.map(|address| (mapped_address(address.ip()), Port::new(address.port())));
-            parts.unwrap_or_default()
-        };
         let assignment = self.assignment.as_ref();
         let (client, client_port) = parts(Some(self.request.client));
         let (vip, vip_port) = parts(Some(self.request.listen));

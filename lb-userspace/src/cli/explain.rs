@@ -3,7 +3,9 @@
 
 use std::io::{self, Write};
 
-use lb_api::{PoolStatus, ServerStatus, ServiceStatus, Status, path, printable};
+use lb_api::{
+    PoolStatus, RequestCounts, ServerStatus, ServiceStatus, Stats, Status, path, printable,
+};
 
 use super::status::{print_concern, server_address};
 use super::table::duration;
@@ -44,8 +46,18 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
         if let Some(pool) = pool {
             print_summary(&status, pool, service, out)?;
         }
+        let stats: Stats = match status.services.iter().any(|it| it.requests.is_some()) {
+            true => client::fetch(&arguments.connection.socket, path::STATS)?,
+            false => Stats::default(),
+        };
         for (pool, server) in found {
             print(pool, server, service, out)?;
+            let services = status.configured_services().filter(|it| {
+                it.pool == pool.name && service.is_none_or(|wanted| wanted.name == it.name)
+            });
+            for service in services {
+                print_requests(service, server, &stats, out)?;
+            }
         }
     }
     Ok(out.flush()?)
@@ -75,6 +87,8 @@ fn print_summary(
         route,
         state,
         since_ms,
+        reads,
+        requests,
         ..
     }) = service
     {
@@ -84,6 +98,13 @@ fn print_summary(
             "service {name}, route {route}: {state} for {}",
             duration(*since_ms)
         )?;
+        if let Some(reads) = reads {
+            let (route, state, since) = (reads.route, reads.state, duration(reads.since_ms));
+            writeln!(out, "  reads, route {route}: {state} for {since}")?;
+        }
+        if let Some(requests) = requests {
+            writeln!(out, "  {requests}")?;
+        }
     }
     let leader = match (&pool.leader, pool.has_roles) {
         (Some(leader), _) => format!("{leader} leads"),
@@ -99,6 +120,26 @@ fn print_summary(
         }
     }
     Ok(())
+}
+
+/// Prints the requests that a server has got from all listeners of a service in the mode `http`.
+fn print_requests(
+    service: &ServiceStatus,
+    server: &ServerStatus,
+    stats: &Stats,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    if service.requests.is_none() {
+        return Ok(());
+    }
+    let targets = stats.targets.iter();
+    let targets = targets
+        .filter(|it| it.server == server.name && it.service.without_address() == service.name);
+    let mut sum = RequestCounts::default();
+    for requests in targets.filter_map(|target| target.requests) {
+        sum += requests;
+    }
+    writeln!(out, "  service {}: {sum}", service.name)
 }
 
 /// Prints the explanations of a server. With `service`, omits those about other services.

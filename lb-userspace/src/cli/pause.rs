@@ -20,6 +20,7 @@ const WITH_COMMAND: &str = "\
 With a command, as in `lb pause write --switchover -- patronictl switchover --force`:
   1. The service is paused. With --drain, long work first finishes while the service still serves,
      and lb waits until only subscriptions are left. For Redis and Valkey, --drain is implied.
+     Without --drain, lb waits up to 3 s for the open writes in the mode http.
   2. The command runs. lb renews the pause, which ends within --timeout if lb is killed.
   3. The service resumes when a new check has confirmed its leader (other routes: a server), at the
      latest after --timeout. It also resumes if the command fails or is interrupted.
@@ -95,8 +96,14 @@ pub(super) struct Resume {
 pub(super) fn pause(mut arguments: Pause, out: &mut dyn Write) -> Result<(), Failure> {
     if let Some((program, program_arguments)) = std::mem::take(&mut arguments.command).split_first()
     {
-        command::fit_to_service(&mut arguments)?;
-        return command::run_during_pause(&arguments, program, program_arguments, out);
+        let waits_for_writes = command::fit_to_service(&mut arguments)?;
+        return command::run_during_pause(
+            &arguments,
+            waits_for_writes,
+            program,
+            program_arguments,
+            out,
+        );
     }
     let Pause {
         timeout,
@@ -108,6 +115,9 @@ pub(super) fn pause(mut arguments: Pause, out: &mut dyn Write) -> Result<(), Fai
         let timeout = humantime::format_duration(*timeout);
         for service in &response.services {
             writeln!(out, "{service}: paused for {timeout}, new connections wait")?;
+        }
+        for service in &response.held {
+            writeln!(out, "{}", describe_held(service))?;
         }
         print_unconfirmed(&response.peers, out)
     };
@@ -122,6 +132,10 @@ pub(super) fn pause(mut arguments: Pause, out: &mut dyn Write) -> Result<(), Fai
         paused: None,
     };
     if *wait { drain.run() } else { drain.start() }
+}
+
+fn describe_held(service: &ServiceName) -> String {
+    format!("{service}: its writes wait, too")
 }
 
 pub(super) fn resume(arguments: &Resume, out: &mut dyn Write) -> Result<(), Failure> {

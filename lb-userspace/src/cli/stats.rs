@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use lb_api::{
-    ConnectionLogStats, ServiceStats, Stats, Status, TableStats, TargetStats, UnconfirmedResets,
-    VerdictStats, path, printable, rate, show_stat,
+    ConnectionLogStats, RequestCounts, ServiceStats, Stats, Status, TableStats, TargetStats,
+    UnconfirmedResets, VerdictStats, path, printable, rate, show_stat,
 };
 
 use super::color::Severity;
@@ -120,6 +120,7 @@ fn print(
         writeln!(out)?;
         print_targets(targets, status, rates, out)?;
     }
+    print_requests(stats, rates, out)?;
     writeln!(out)?;
     print_verdicts(verdicts, rates, out)?;
     print_table_usage(table, out)?;
@@ -191,6 +192,53 @@ fn print_targets(
             .right("BYTES-OUT", |target| quantity(target.bytes_out)),
     };
     add_state_and_role(table, status).print(out)
+}
+
+/// Prints the requests of the services in the mode `http`, and those of their servers.
+fn print_requests(stats: &Stats, rates: Option<&Rates<'_>>, out: &mut dyn Write) -> io::Result<()> {
+    if stats.services.iter().all(|it| it.requests.is_none()) {
+        return Ok(());
+    }
+    let services = Table::new(stats.services.iter().filter(|it| it.requests.is_some()))
+        .left("SERVICE", |service| service.service.to_string());
+    let targets = Table::new(stats.targets.iter().filter(|it| it.requests.is_some()))
+        .left("SERVICE", |target| target.service.to_string())
+        .left("SERVER", |target| target.server.to_string());
+    let mut services = add_requests(services, |service| service.requests, true);
+    let mut targets = add_requests(targets, |target| target.requests, false);
+    if let Some(rates) = rates {
+        services = services.right("REQ/S", |current| {
+            rates.service(current, |service| service.requests.map_or(0, |it| it.total))
+        });
+        targets = targets.right("REQ/S", |current| {
+            rates.target(current, |target| target.requests.map_or(0, |it| it.total))
+        });
+    }
+    writeln!(out)?;
+    services.print(out)?;
+    writeln!(out)?;
+    targets.print(out)
+}
+
+/// Adds a column for each count of requests. Only a service `has_waits`.
+pub(super) fn add_requests<T>(
+    table: Table<'_, T>,
+    requests: fn(&T) -> Option<RequestCounts>,
+    has_waits: bool,
+) -> Table<'_, T> {
+    let counts = |row: &T| requests(row).unwrap_or_default();
+    let mut table = table.right("REQUESTS", |row| quantity(counts(row).total));
+    for (index, class) in RequestCounts::CLASSES.into_iter().enumerate() {
+        table = table.right(&class.to_uppercase(), |row| {
+            quantity(counts(row).answers()[index])
+        });
+    }
+    if has_waits {
+        table = table.right("WAITS", |row| quantity(counts(row).waits));
+    }
+    table
+        .right("REPEATS", |row| quantity(counts(row).repeats))
+        .right("ERRORS", |row| quantity(counts(row).errors))
 }
 
 /// Adds the columns about each target's server. A server that was removed has dashes.

@@ -4,12 +4,12 @@ use std::io::{self, Write};
 
 use lb_api::{
     CheckStatus, Concern, DrainingStatus, FateStatus, MissingConnections, PeerStatus, PoolStatus,
-    ServerState, ServerStatus, ServiceStatus, Status, Urgency, path, printable,
+    ServerState, ServerStatus, ServiceStatus, Status, Urgency, path, printable, service_label,
 };
 
 use super::color::Severity;
 use super::starting::wait_for_socket;
-use super::stats::print_connection_log;
+use super::stats::{add_requests, print_connection_log};
 use super::table::{Table, duration, or_dash, wrap_for_terminal};
 use super::watch::Watch;
 use super::{Connection, Failure};
@@ -98,11 +98,16 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         write!(out, ": {}", Severity::Warning.paint(&headline))?;
     }
     writeln!(out)?;
+    let uneven = Vec::from_iter(status.uneven_loads());
     for concern in concerns
         .iter()
         .filter(|&concern| first.as_ref().is_none_or(|it| it.what != concern.what))
         // The other notes are already visible in the tables.
-        .filter(|concern| concern.urgency != Urgency::Note || host_concerns.contains(concern))
+        .filter(|concern| {
+            concern.urgency != Urgency::Note
+                || host_concerns.contains(concern)
+                || uneven.contains(concern)
+        })
     {
         print_concern(concern, out)?;
     }
@@ -123,6 +128,12 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
     }
     writeln!(out)?;
     print_services(&status.merged_services(), *table_full, out)?;
+    if status.services.iter().any(|it| it.requests.is_some()) {
+        writeln!(out)?;
+        let services = status.services.iter().filter(|it| it.requests.is_some());
+        let table = Table::new(services).left("SERVICE", |service| service.name.to_string());
+        add_requests(table, |service| service.requests, true).print(out)?;
+    }
     for pool in pools {
         writeln!(out)?;
         print_pool(pool, concerns, out)?;
@@ -195,7 +206,9 @@ fn print_peer(peer: &PeerStatus, out: &mut dyn Write) -> io::Result<()> {
 fn print_fates(fates: &[FateStatus], out: &mut dyn Write) -> io::Result<()> {
     writeln!(out, "open connections")?;
     Table::new(fates)
-        .left("SERVICE", |target| target.service.to_string())
+        .left("SERVICE", |target| {
+            service_label(&target.service, target.is_for_reads)
+        })
         .left("SERVER", |target| target.server.to_string())
         .right("OPEN", |target| target.connections.to_string())
         .right("ROW", |target| target.row.to_string())
@@ -208,7 +221,9 @@ fn print_fates(fates: &[FateStatus], out: &mut dyn Write) -> io::Result<()> {
 fn print_draining(draining: &[DrainingStatus], out: &mut dyn Write) -> io::Result<()> {
     writeln!(out, "draining")?;
     Table::new(draining)
-        .left("SERVICE", |target| target.service.to_string())
+        .left("SERVICE", |target| {
+            service_label(&target.service, target.is_for_reads)
+        })
         .left("SERVER", |target| target.server.to_string())
         .left("ADDRESS", |target| target.address.to_string())
         .right("OPEN", |target| target.connections.to_string())
@@ -236,7 +251,9 @@ fn print_services(
     if services.iter().any(|service| service.queue.is_some()) {
         table = table.right("WAITING", waiting);
     }
-    table.left("TARGETS", targets).print(out)
+    table
+        .left("TARGETS", |service| service.describe_targets(TARGETS_SHOWN))
+        .print(out)
 }
 
 /// Formats the number of waiting connections and the longest waiting time: `140, 341ms`.
@@ -246,19 +263,6 @@ fn waiting(service: &ServiceStatus) -> String {
         Some(queue) if queue.waiting == 0 => "0".to_owned(),
         Some(queue) => format!("{}, {}", queue.waiting, duration(queue.longest_ms)),
     }
-}
-
-fn targets(service: &ServiceStatus) -> String {
-    let all = service.targets.len();
-    let shown = service.targets.iter().take(TARGETS_SHOWN);
-    let mut cell: Vec<String> = shown.map(|target| target.server.to_string()).collect();
-    if all > TARGETS_SHOWN {
-        cell.push(format!("+{}", all - TARGETS_SHOWN));
-    }
-    if cell.is_empty() {
-        return "-".to_owned();
-    }
-    cell.join(" ")
 }
 
 fn print_pool(pool: &PoolStatus, concerns: &[Concern], out: &mut dyn Write) -> io::Result<()> {

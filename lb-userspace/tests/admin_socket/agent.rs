@@ -184,6 +184,7 @@ fn pause_response(service: ServiceName) -> Result<PauseResponse, QueryError> {
     let services = services.filter(|service| service.as_str() == "kv-write");
     Ok(PauseResponse {
         services: services.collect(),
+        held: Vec::new(),
         peers: Vec::new(),
     })
 }
@@ -239,6 +240,7 @@ pub fn status() -> Status {
             pods_problem: None,
             knowledge: None,
             has_outdated_file: false,
+            may_speak_http: false,
             read_note: None,
             last_leader: None,
             is_blind: false,
@@ -308,6 +310,9 @@ fn service(
         pool: "kv".into(),
         state,
         resumes_in_ms: None,
+        paused_with: None,
+        reads: None,
+        requests: None,
         targets,
     }
 }
@@ -381,6 +386,8 @@ pub fn stats() -> Stats {
             refused: 6,
             refusals: [("no_target".into(), 4), ("denied".into(), 2)].into(),
             redispatched: 0,
+            open: None,
+            requests: None,
             load: LoadStats {
                 open_max: 2,
                 rate: 7,
@@ -400,6 +407,7 @@ pub fn stats() -> Stats {
             refused: 1,
             cut_off: 0,
             resets: 3,
+            requests: None,
             load: LoadStats {
                 open_max: 5,
                 rate: 7,

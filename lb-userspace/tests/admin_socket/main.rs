@@ -636,6 +636,7 @@ fn pause_waits_for_the_paused_services_only() {
     static REQUESTS: AtomicUsize = AtomicUsize::new(0);
     fn draining(service: &str) -> DrainingStatus {
         DrainingStatus {
+            is_for_reads: false,
             id: 2,
             service: service.into(),
             server: "n2".into(),

@@ -351,6 +351,7 @@ fn the_command_does_not_start_after_its_pause_has_expired() {
 
 fn draining_target() -> DrainingStatus {
     DrainingStatus {
+        is_for_reads: false,
         id: 1,
         service: "kv-write".into(),
         server: "n1".into(),

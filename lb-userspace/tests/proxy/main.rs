@@ -15,6 +15,7 @@ mod kubernetes;
 mod operations;
 mod own_service;
 mod passwords;
+mod request_views;
 mod selection;
 mod server;
 mod stored_state;

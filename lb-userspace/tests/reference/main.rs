@@ -47,6 +47,7 @@ fn parts() -> BTreeMap<String, String> {
         ("log fields", monitoring::log_fields()),
         ("log keys", source::log_keys()),
         ("log rejected", monitoring::rejected()),
+        ("log requests", monitoring::request_fields()),
         ("metrics", monitoring::metrics()),
         ("open connections", lb_engine::table_of_open_connections()),
         ("systems", systems::checks()),

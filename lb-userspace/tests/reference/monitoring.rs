@@ -51,10 +51,18 @@ pub fn verdicts() -> String {
     table(["verdict", "reason", "meaning"], rows)
 }
 
-/// Returns the table of the fields of the connection log.
+/// Returns the table of the fields for a connection in the connection log.
 pub fn log_fields() -> String {
-    let fields = line::FIELDS.iter();
-    let rows = fields.map(|field| {
+    field_table(line::FIELDS)
+}
+
+/// Returns the table of the fields for a request in the connection log.
+pub fn request_fields() -> String {
+    field_table(line::REQUEST_FIELDS)
+}
+
+fn field_table(fields: &[line::Field]) -> String {
+    let rows = fields.iter().map(|field| {
         [
             code(field.name),
             code(field.variable),

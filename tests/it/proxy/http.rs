@@ -32,10 +32,7 @@ fn remote_and_local_clients_of_both_families_get_each_request_routed() {
                 .enter(|| Connection::open(family.write(), WAIT_TIMEOUT))
                 .unwrap();
             let readers = BTreeSet::from_iter((0..4).map(|_| node_of(&mut client, "GET")));
-            assert_eq!(
-                (readers, node_of(&mut client, "POST")),
-                ([2, 3].into(), 1)
-            );
+            assert_eq!((readers, node_of(&mut client, "POST")), ([2, 3].into(), 1));
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lb_config::Route;
+use lb_config::{Mode, Route};
 
 use super::down::main_fix;
 use super::{
@@ -17,40 +17,42 @@ type Cause = (String, String, &'static str);
 impl Status {
     /// Returns a message for each group of services that have no target for the same reason.
     pub(super) fn services_without_targets(&self) -> Vec<Concern> {
-        let mut causes: BTreeMap<(bool, Cause), Vec<&ServiceStatus>> = BTreeMap::new();
-        let has_no_target = |service: &&ServiceStatus| service.state == ServiceState::NoTarget;
-        for service in self.configured_services().filter(has_no_target) {
+        let mut causes: BTreeMap<_, Vec<ServiceStatus>> = BTreeMap::new();
+        for (service, what) in self.configured_services().flat_map(routes_without_target) {
             let pool = self.pool(&service.pool);
             if pool.is_some_and(|pool| self.is_behind_down_link(pool)) {
                 continue;
             }
-            let cause = pool.map(|pool| self.why_no_target(service, pool));
-            let cause = cause.unwrap_or_else(|| unknown_cause(service));
+            let cause = pool.map(|pool| self.why_no_target(&service, pool));
+            let cause = cause.unwrap_or_else(|| unknown_cause(&service));
             let has_queue = service.queue.is_some() && !service.queues_only_if_full;
-            let services = causes.entry((has_queue, cause)).or_default();
+            let services = causes.entry((has_queue, cause, what)).or_default();
             services.push(service);
         }
-        let concerns = causes.into_iter().map(|((has_queue, cause), services)| {
-            let (reason, fix, section) = cause;
-            let effect = match (has_queue, services.len()) {
-                (false, 1) => "rejects new connections",
-                (false, _) => "reject new connections",
-                (true, 1) => "has no server, so new connections wait",
-                (true, _) => "have no server, so new connections wait",
-            };
-            let history = self.history(&services);
-            let services = join_names(&Vec::from_iter(services.iter().map(|it| it.name.as_str())));
-            urgent_concern(
-                format!("{services} {effect}: {reason}.{history}"),
-                fix,
-                section,
-            )
-        });
+        let concerns = causes
+            .into_iter()
+            .map(|((has_queue, cause, what), services)| {
+                let (reason, fix, section) = cause;
+                let effect = match (has_queue, services.len()) {
+                    (false, 1) => format!("rejects new {what}"),
+                    (false, _) => format!("reject new {what}"),
+                    (true, 1) => format!("has no server, so new {what} wait"),
+                    (true, _) => format!("have no server, so new {what} wait"),
+                };
+                let history = self.history(&services);
+                let services =
+                    join_names(&Vec::from_iter(services.iter().map(|it| it.name.as_str())));
+                urgent_concern(
+                    format!("{services} {effect}: {reason}.{history}"),
+                    fix,
+                    section,
+                )
+            });
         concerns.collect()
     }
 
     /// Returns since when these services of one pool have had no server, and which one led last.
-    fn history(&self, services: &[&ServiceStatus]) -> String {
+    fn history(&self, services: &[ServiceStatus]) -> String {
         let seconds = services
             .iter()
             .map(|it| it.since_ms / 1000)
@@ -193,6 +195,29 @@ impl Status {
         };
         Some((reason, fix, OVERRIDES))
     }
+}
+
+/// Returns a service once for each of its routes that has no target, with the word for what takes that
+/// route.
+fn routes_without_target(
+    service: &ServiceStatus,
+) -> impl Iterator<Item = (ServiceStatus, &'static str)> {
+    let what = match (service.mode, &service.reads) {
+        (_, Some(_)) => "writes",
+        (Mode::Http, None) => "requests",
+        _ => "connections",
+    };
+    let own = (service.state == ServiceState::NoTarget).then(|| (service.clone(), what));
+    let reads = service
+        .reads
+        .as_ref()
+        .filter(|it| it.state == ServiceState::NoTarget);
+    let reads = reads.map(|reads| ServiceStatus {
+        route: reads.route,
+        since_ms: reads.since_ms,
+        ..service.clone()
+    });
+    own.into_iter().chain(reads.map(|reads| (reads, "reads")))
 }
 
 fn unknown_cause(service: &ServiceStatus) -> Cause {

@@ -105,6 +105,21 @@ fn an_imbalance_names_the_extremes_and_the_command() {
              `lb rebalance kv-write` evens them out."
         ]
     );
+    status.pools[0].may_speak_http = true;
+    let targets = json!([target("n2", 0), target("n3", 0)]);
+    status.services[0].targets = serde_json::from_value(targets).unwrap();
+    let promoted = json!([{
+        "id": 2, "service": "kv-write", "server": "n1", "connections": 3, "row": 1, "cause": "", "fate": "",
+    }]);
+    status.fates = serde_json::from_value(promoted).unwrap();
+    assert_eq!(
+        texts(&status),
+        [
+            "note: The connections of kv-write are uneven: n1 has 3, and n2 has 0. \
+             `lb rebalance kv-write` evens them out. If the clients speak HTTP, a service with \
+             mode = \"http\" spreads each request."
+        ]
+    );
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Concern, Urgency, important_concern, names_in_pool};
-use crate::{CheckCode, CheckStatus, PoolStatus, ServerState, ServerStatus, Status};
+use crate::{CheckCode, CheckStatus, PoolStatus, ServerState, ServerStatus, ServiceStatus, Status};
 
 /// Why a server, or its check, is turned away.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,7 +74,7 @@ impl Status {
             .services
             .iter()
             .filter(|service| service.pool == pool.name);
-        let targets = Vec::from_iter(services.flat_map(|service| &service.targets));
+        let targets = Vec::from_iter(services.flat_map(ServiceStatus::all_targets));
         let in_use = servers
             .iter()
             .find(|server| targets.iter().any(|target| target.server == server.name));

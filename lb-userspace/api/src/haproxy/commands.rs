@@ -170,7 +170,7 @@ fn show_info(arguments: &[&str], status: &Status, stats: &Stats) -> Result<Strin
 
 /// Returns the values of `show info`. Values that `lb` does not have are 0.
 fn info_fields(status: &Status, stats: &Stats) -> Vec<Field> {
-    let open: u64 = stats.targets.iter().map(|target| target.open).sum();
+    let open = stats.open_connections();
     let accepted: u64 = stats
         .services
         .iter()

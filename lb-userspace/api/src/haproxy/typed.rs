@@ -101,7 +101,7 @@ fn column_tags(name: &str) -> &'static str {
         "pid" => "KGP:u32",
         "iid" | "sid" => "KGS:u32",
         "type" => "CGS:u32",
-        "rate" => "MRP:u32",
+        "rate" | "req_rate" => "MRP:u32",
         "check_status" | "last_chk" | "last_agt" => "MOP:str",
         "check_duration" => "MDP:u64",
         "addr" | "mode" | "algo" => "CGS:str",

@@ -72,7 +72,8 @@ impl Agent {
     /// Returns the event for a move. Without it, nobody could tell why a session has ended.
     fn notice_of_move(&self, id: TargetId) -> Option<Notice> {
         let (service, pool, member, candidate) = self.server_of_target(id)?;
-        Some(Notice::Move {
+        // Reads have no sessions to move.
+        (!service.name.is_for_reads()).then(|| Notice::Move {
             service: service.name.without_address(),
             pool: pool.name.clone(),
             server: member.server.name.clone(),

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use lb_api::Explanation;
-use lb_config::{Algorithm, Route, Service, ServiceName};
+use lb_config::{Algorithm, Mode, Route, Service, ServiceName};
 
 use crate::agent::Agent;
 use crate::event::{CheckReport, Role};
@@ -38,12 +38,16 @@ impl<'a> Explainer<'a> {
         let fates = agent.draining.fates().filter_map(|(id, fate)| {
             let target = agent.installed.targets.get(&id)?;
             let service = services.iter().find(|it| it.listen == target.listen)?;
-            Some(((service.name.without_address(), target.server), fate))
+            let name = match service.name.is_for_reads() {
+                true => service.name.clone(),
+                false => service.name.without_address(),
+            };
+            Some(((name, target.server), fate))
         });
         let fates = fates.collect();
         let services = services
             .iter()
-            .filter(|service| !service.name.has_address());
+            .filter(|service| !service.name.has_address() || service.name.is_for_reads());
         let services = services.map(|&service| {
             let targets = agent
                 .services
@@ -85,7 +89,7 @@ impl<'a> Explainer<'a> {
                     let (row, cause) = (*row as u8, row.cause());
                     text += &format!("; open ones {fate} (row {row}: it {cause})");
                 }
-                Explanation::Service(service.name.clone(), text)
+                Explanation::Service(service.name.without_address(), text)
             });
             reasons.extend(service_reasons);
         }
@@ -250,8 +254,14 @@ fn explain_service(
     serving: &[SocketAddr],
     (member, candidate): (&Member, &RouteCandidate),
 ) -> String {
+    let what = match service.mode {
+        _ if service.name.is_for_reads() => "reads",
+        _ if agent.reads_of(service).is_some() => "writes",
+        Mode::Http => "requests",
+        _ => "connections",
+    };
     if serving.binary_search(&candidate.server).is_ok() {
-        return "gets new connections".to_owned();
+        return format!("gets new {what}");
     }
     if agent.refuses_plain_text(service, candidate.server) {
         return "gets no new connections: the kernel path would bypass an IPsec policy".to_owned();
@@ -263,7 +273,7 @@ fn explain_service(
         }
         _ => String::new(),
     };
-    format!("gets no new connections: {reason}{unreachable}")
+    format!("gets no new {what}: {reason}{unreachable}")
 }
 
 /// Returns why a service sends no new connections to the server.

@@ -40,7 +40,7 @@ impl Agent {
 
     /// Returns the services that are in `state`.
     pub fn services_in(&self, state: ServiceState) -> BTreeSet<ServiceName> {
-        let services = self.config.services.values();
+        let services = self.config.listening_services();
         let services = services.filter(|service| self.services.state(service) == state);
         services.map(|service| service.name.clone()).collect()
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use lb_api::RebalancedServer;
 use lb_common::tables::target::TargetId;
-use lb_config::{Mode, QuietTime, Route, Service, ServiceName, find_listeners};
+use lb_config::{Mode, Pool, QuietTime, Route, Service, ServiceName, find_listeners};
 
 use crate::agent::Agent;
 use crate::durations::LONG_SILENCE;
@@ -100,11 +100,14 @@ impl Agent {
     /// be between two batches of a cursor, and any unknown server may be a database.
     fn has_single_requests(&self, service: &Service) -> bool {
         let pool = &self.config.pools[&service.pool];
-        let is_database = pool.sessions.is_some() || pool.check.kind.protocol().is_some();
         // A system sets this default. The connections of a broker, which has no roles, hold messages.
         let is_known = service.quiet_time == QuietTime::Auto && pool.role.is_some();
-        !is_database && (is_known || self.pools[&service.pool].is_raft())
+        !is_database(pool) && (is_known || self.pools[&service.pool].is_raft())
     }
+}
+
+pub(super) fn is_database(pool: &Pool) -> bool {
+    pool.sessions.is_some() || pool.check.kind.protocol().is_some()
 }
 
 /// Returns why closing connections would not even out the load of `service`.
@@ -112,7 +115,9 @@ fn check_service(service: &Service) -> Result<(), String> {
     let Service {
         algorithm, mode, ..
     } = service;
-    if service.route == Route::Leader {
+    if *mode == Mode::Http {
+        Err("has mode = \"http\", which selects a server for each request, so it needs no rebalancing".to_owned())
+    } else if service.route == Route::Leader {
         Err("only uses the leader; name a service with several servers".to_owned())
     } else if !spreads_by_weight(*algorithm) {
         Err(format!(

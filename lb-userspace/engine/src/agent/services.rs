@@ -134,8 +134,16 @@ impl Services {
                 self.states.insert(service.listen, (state, now));
             }
             let previous = known.map_or(ServiceState::NoTarget, |(previous, _)| previous);
-            // The further listeners of a wildcard change together with the first one.
-            (state != previous && !service.name.has_address()).then(|| {
+            // The further listeners of a wildcard change together with the first one, and so do reads in
+            // a pause.
+            let is_own_change = match service.name.is_for_reads() {
+                true => {
+                    state == ServiceState::NoTarget
+                        || (previous, state) == (ServiceState::NoTarget, ServiceState::Serving)
+                }
+                false => !service.name.has_address(),
+            };
+            (state != previous && is_own_change).then(|| {
                 Action::Notice(Notice::Service {
                     service: service.name.clone(),
                     state,

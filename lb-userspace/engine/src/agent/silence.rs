@@ -125,7 +125,11 @@ impl Agent {
                 .installed
                 .targets_of(ids)
                 .map(|(_, target)| target.server.ip());
-            Some((self.services.name_at(listen)?.clone(), hosts.collect()))
+            let name = self
+                .services
+                .name_at(listen)
+                .filter(|it| !it.is_for_reads())?;
+            Some((name.clone(), hosts.collect()))
         });
         silent.collect()
     }

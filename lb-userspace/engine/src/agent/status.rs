@@ -1,17 +1,19 @@
 //! State of the agent for the admin API.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use lb_api::{
-    CheckCause, CheckStatus, DrainingStatus, FateStatus, MovingStatus, PoolStatus, Role,
-    ServerState, ServerStatus, ServiceState, ServiceStatus, Status, TargetStatus,
+    CheckCause, CheckStatus, DrainingStatus, FateStatus, MovingStatus, PoolStatus, ReadsStatus,
+    Role, ServerState, ServerStatus, ServiceState, ServiceStatus, Status, TargetStatus,
 };
 use lb_common::tables::target::TargetId;
-use lb_config::{Host, HostServers, PoolName, Route, Service};
+use lb_config::{Host, HostServers, PoolName, Route, Service, ServiceName};
 
 use crate::agent::Agent;
 use crate::agent::explain::Explainer;
+use crate::agent::rebalance_plan::is_database;
 use crate::event::{CheckReport, Outcome};
 use crate::pool::Pool;
 use crate::pool::member::Member;
@@ -78,8 +80,7 @@ impl Agent {
             uptime_ms: milliseconds(now.saturating_duration_since(self.started)),
             services: self
                 .config
-                .services
-                .values()
+                .listening_services()
                 .map(|service| self.service_status(service, now))
                 .collect(),
             pools: self
@@ -102,19 +103,16 @@ impl Agent {
     pub fn draining(&self, now: Instant) -> Vec<DrainingStatus> {
         let draining = self.draining.deadlines().filter_map(|(id, at)| {
             let target = self.installed.targets.get(&id)?;
-            let service_and_pool = self.service_of_target(target);
-            let pool = service_and_pool.map(|(_, pool)| pool.name.clone());
+            let pool = self
+                .service_of_target(target)
+                .map(|(_, pool)| pool.name.clone());
             let record = self.services.records().get(&target.service);
-            let (service, server) = match (service_and_pool, self.target_names(id)) {
-                (_, Some((service, server))) => (Some(service.clone()), Some(server.clone())),
-                (Some((service, _)), None) => (Some(service.name.clone()), None),
-                (None, None) => (record.map(|record| record.listen.to_string().into()), None),
-            };
+            let server = self.target_names(id).map(|(_, server)| server.clone());
             Some(DrainingStatus {
                 id: id.0,
-                // A removed service is shown by its listen address. That address is unknown if the
-                // service was removed before the agent started.
-                service: service.unwrap_or_else(|| "-".into()),
+                // The address of a service is unknown if it was removed before the agent started.
+                service: record.map_or_else(|| "-".into(), |it| self.shown_name(it.listen)),
+                is_for_reads: is_for_reads(target.listen),
                 server: server.unwrap_or_else(|| target.server.to_string().into()),
                 pool,
                 address: target.server,
@@ -126,14 +124,25 @@ impl Agent {
         draining.collect()
     }
 
+    /// Returns the name that operators know for the service at `listen`. A removed service is shown by its
+    /// address.
+    pub(super) fn shown_name(&self, listen: SocketAddr) -> ServiceName {
+        match (self.services.name_at(&listen), is_for_reads(listen)) {
+            (Some(name), true) => name.without_address(),
+            (Some(name), false) => name.clone(),
+            (None, true) => format!(":{}", listen.port()).into(),
+            (None, false) => listen.to_string().into(),
+        }
+    }
+
     fn fates(&self) -> Vec<FateStatus> {
         let fates = self.draining.fates().filter_map(|(id, (row, fate))| {
             let target = self.installed.targets.get(&id)?;
-            let service = self.services.name_at(&target.listen).cloned();
             let server = self.target_names(id).map(|(_, server)| server.clone());
             Some(FateStatus {
                 id: id.0,
-                service: service.unwrap_or_else(|| target.listen.to_string().into()),
+                service: self.shown_name(target.listen),
+                is_for_reads: is_for_reads(target.listen),
                 server: server.unwrap_or_else(|| target.server.to_string().into()),
                 connections: self.draining.connections(id),
                 row: row as u32,
@@ -148,7 +157,8 @@ impl Agent {
     fn moving(&self) -> Vec<MovingStatus> {
         let ids = self.draining.ending().filter(|(_, at)| at.is_none());
         let moving = ids.filter_map(|(id, _)| {
-            let (service, server) = self.target_names(id)?;
+            // Each read ends by itself.
+            let (service, server) = self.target_names(id).filter(|(it, _)| !it.is_for_reads())?;
             Some(MovingStatus {
                 id: id.0,
                 service: service.clone(),
@@ -176,9 +186,8 @@ impl Agent {
             && !may_have_old_data
     }
 
-    fn service_status(&self, service: &Service, now: Instant) -> ServiceStatus {
+    fn serving_targets(&self, service: &Service) -> Vec<TargetStatus> {
         let serving = self.services.serving(&service.listen);
-        let since = self.services.state_since(service).unwrap_or(self.started);
         let pool = self.pools.get(&service.pool);
         let installed = self.installed.targets_of(serving.into_iter().flatten());
         let mut targets: Vec<TargetStatus> = installed
@@ -194,6 +203,14 @@ impl Agent {
             })
             .collect();
         targets.sort_by(|a, b| a.server.cmp(&b.server));
+        targets
+    }
+
+    fn service_status(&self, service: &Service, now: Instant) -> ServiceStatus {
+        let since_ms = |service: &Service| {
+            let since = self.services.state_since(service).unwrap_or(self.started);
+            milliseconds(now.saturating_duration_since(since))
+        };
         ServiceStatus {
             name: service.name.clone(),
             listen: service.listen,
@@ -205,14 +222,29 @@ impl Agent {
             resumes_in_ms: service
                 .pause
                 .map(|pause| milliseconds(pause.until.saturating_duration_since(now))),
-            targets,
+            paused_with: None,
+            targets: self.serving_targets(service),
+            reads: self.reads_of(service).map(|reads| ReadsStatus {
+                route: reads.route,
+                state: self.services.state(reads),
+                targets: self.serving_targets(reads),
+                since_ms: since_ms(reads),
+            }),
+            requests: None,
             connections: 0,
             is_imbalanced: false,
             queue: None,
             queues_only_if_full: service.queue_when == lb_config::QueueWhen::Full,
             max_connections: service.max_connections,
-            since_ms: milliseconds(now.saturating_duration_since(since)),
+            since_ms: since_ms(service),
         }
+    }
+
+    /// Returns the service that has the targets for the reads of `service`, unless that is `service` itself.
+    pub fn reads_of(&self, service: &Service) -> Option<&Service> {
+        // Most services have no `reads`, and the lookup allocates a name.
+        service.reads?;
+        self.config.services.get(&service.name.for_reads())
     }
 
     /// Returns the state of the cluster's member list, if the pool uses it.
@@ -330,6 +362,8 @@ impl Agent {
             is_blind: pool.is_blind(),
             loses_writes_in_switchover: (self.config.pools.get(&pool.name))
                 .is_some_and(lb_config::Pool::loses_writes_in_switchover),
+            may_speak_http: (self.config.pools.get(&pool.name))
+                .is_some_and(|pool| !is_database(pool) && pool.check.tls.is_none()),
             advice: (*pool.settings.advice).clone(),
             checks: pool.checks.clone(),
             problem: pool.problem(),
@@ -342,6 +376,11 @@ impl Agent {
             servers: servers.collect(),
         }
     }
+}
+
+/// Returns true for the address under which the tables have the targets for reads, also of a removed service.
+pub(super) const fn is_for_reads(listen: SocketAddr) -> bool {
+    listen.ip().is_multicast()
 }
 
 fn server_status(member: &Member, now: Instant) -> ServerStatus {

@@ -226,11 +226,12 @@ impl Balancer {
         let drained = if drain { ", with a drain" } else { "" };
         let purpose = if handover { ", for a handover" } else { "" };
         let text = format!("an operator paused {service} for {timeout}{drained}{purpose}");
+        let held = self.writes_held_by(&services);
         self.begin(Transaction {
             layers,
             saving: Saving::Required(StateFile::Pauses),
             on_commit: report_pauses(service, &services, text),
-            reply: Some(self.reply(pause_response(services), commands, local || handover)),
+            reply: Some(self.reply(pause_response(services, held), commands, local || handover)),
         });
         Ok(())
     }
@@ -240,6 +241,12 @@ impl Balancer {
         let mut layers = self.layers.clone();
         let services = layers.pauses.resume(&layers.file, &service);
         let services = services.map_err(RequestError::Invalid)?;
+        if let Some(paused) = self.held_writes().get(&service.without_address()) {
+            return Err(RequestError::Invalid(format!(
+                "{service} has no pause of its own: its writes wait because {paused} is paused; run \
+                 `lb resume {paused}`"
+            )));
+        }
         // A listener that is not paused here may be paused on another balancer.
         let listeners = Pauses::listeners(&layers.file, &service).into_iter();
         let commands = listeners.map(|listener| Command::Resume { listener });
@@ -248,7 +255,11 @@ impl Balancer {
             layers,
             saving: Saving::Undo(StateFile::Pauses),
             on_commit: report_pauses(service, &services, text),
-            reply: Some(self.reply(pause_response(services), commands.collect(), local)),
+            reply: Some(self.reply(
+                pause_response(services, Vec::new()),
+                commands.collect(),
+                local,
+            )),
         });
         Ok(())
     }
@@ -303,9 +314,13 @@ impl Balancer {
     }
 }
 
-const fn pause_response(services: Vec<ServiceName>) -> Response {
+const fn pause_response(services: Vec<ServiceName>, held: Vec<ServiceName>) -> Response {
     let peers = Vec::new();
-    Response::Pause(PauseResponse { services, peers })
+    Response::Pause(PauseResponse {
+        services,
+        held,
+        peers,
+    })
 }
 
 /// Returns the report about a pause or its end, unless no listener has `changed`.

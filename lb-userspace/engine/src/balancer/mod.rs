@@ -7,6 +7,7 @@
 //! - `start`: loads the `state_file`s
 //! - `transaction`: the one way in which the configuration changes
 //! - `commands`, `peer_commands`, `discovery`, `handover`: the causes of such changes
+//! - `held_writes`: the HTTP writes that a pause holds
 //! - `records`: the knowledge about the clusters
 //! - `round`: the exchange with the other balancers
 //! - `output`: the actions
@@ -14,6 +15,7 @@
 mod commands;
 mod discovery;
 mod handover;
+mod held_writes;
 mod output;
 mod peer_commands;
 mod records;

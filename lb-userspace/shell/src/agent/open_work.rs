@@ -25,7 +25,7 @@ impl MainLoop {
     /// Answers in another task.
     pub(super) fn list_open_work(&mut self, query: &SessionQuery, reply: Reply<OpenWork>) {
         let agent = self.engine.agent().clone();
-        let listeners = match find_listeners(agent.config(), &query.service) {
+        let listeners = match find_listeners(&self.engine.file(), &query.service) {
             Ok(listeners) => listeners,
             Err(why) => return drop(reply.send(Err(QueryError::NotFound(why)))),
         };

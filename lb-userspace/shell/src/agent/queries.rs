@@ -222,6 +222,7 @@ impl MainLoop {
                 _ => None,
             },
             overrides: self.engine.overrides().clone(),
+            held_writes: self.engine.held_writes(),
             history: self.history.clone(),
             vip_problems: self.paths.problems(self.engine.config()),
             reload_error: self.reload_error.clone(),

@@ -3,7 +3,7 @@
 //! The main loop only copies its state, which is cheap. The answers are created from this copy in
 //! other threads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 
 use lb_api::{
     ClientFlows, Concern, DrainingTarget, FlowFilter, FlowStatus, Flows, OverrideStatus,
-    PeerStatus, ResetRequest, ServiceStats, Standing, Stats, Status, TableStats, TargetStats,
-    VerdictStats,
+    PeerStatus, QueueStatus, ResetRequest, ServiceStats, Standing, Stats, Status, TableStats,
+    TargetStats, VerdictStats,
 };
 use lb_common::tables::flow::Direction;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::{PacketAction, Reason};
-use lb_config::{Config, Overrides, PoolName, Server, ServerKey, Service};
+use lb_config::{Config, Mode, Overrides, PoolName, Server, ServerKey, Service, ServiceName};
 use lb_engine::Agent;
 use lb_engine::rebalance::Imbalances;
 use lb_engine::tables::installed::{KernelTables, TargetEntry};
@@ -39,6 +39,8 @@ pub struct AgentResources {
     paths: Arc<PathReader>,
     connection_log: Arc<connection_log::LogStatus>,
     load_meter: Mutex<LoadMeter>,
+    /// For the connections of clients in the mode `http`. In `load_meter`, these services have requests.
+    client_meter: Mutex<LoadMeter>,
     imbalances: Mutex<Imbalances>,
 }
 
@@ -49,6 +51,7 @@ impl AgentResources {
             paths,
             connection_log,
             load_meter: Mutex::default(),
+            client_meter: Mutex::default(),
             imbalances: Mutex::default(),
         }
     }
@@ -73,7 +76,25 @@ impl AgentResources {
         self.imbalances
             .lock()
             .update(Instant::now(), installed, &open);
+        if self.paths.proxy.http().is_started() {
+            self.measure_clients(installed);
+        }
         Ok(())
+    }
+
+    fn measure_clients(&self, installed: &KernelTables) {
+        let mut counts = Counts::default();
+        self.paths.proxy.policy().add_counts(&mut counts);
+        let loads = installed.services.iter().filter_map(|(&listen, entry)| {
+            let load = TargetLoad {
+                open: self.paths.http_clients(listen)?,
+                connections: counts.service(entry.id, Reason::Established),
+            };
+            // The connections have no server, so one entry stands for all of them.
+            let (id, server) = (TargetId::NONE, listen);
+            Some((MeasuredTarget { id, listen, server }, load))
+        });
+        self.client_meter.lock().update(Instant::now(), loads);
     }
 }
 
@@ -87,6 +108,8 @@ pub struct AgentView {
     pub config_file: Option<std::path::PathBuf>,
     /// Overrides of operators.
     pub overrides: Overrides,
+    /// See [`lb_engine::Balancer::held_writes`].
+    pub held_writes: BTreeMap<ServiceName, ServiceName>,
     /// The history of events.
     pub history: History,
     /// Problems with the VIPs on this host.
@@ -159,13 +182,21 @@ impl AgentView {
             *open_by_service.entry(target.listen).or_default() += open(id.0);
         }
         let (imbalances, now) = (self.resources.imbalances.lock().clone(), Instant::now());
+        let queues = self.resources.paths.queues.status();
         for service in &mut status.services {
             service.connections = open_by_service.remove(&service.listen).unwrap_or(0);
-            service.is_imbalanced = imbalances.is_lasting(service.listen, now);
-            for target in &mut service.targets {
+            service.is_imbalanced =
+                service.mode != Mode::Http && imbalances.is_lasting(service.listen, now);
+            service.queue = queues.get(&service.listen).copied();
+            let reads = service
+                .reads
+                .iter_mut()
+                .flat_map(|reads| &mut reads.targets);
+            for target in service.targets.iter_mut().chain(reads) {
                 target.connections = open(target.id);
             }
         }
+        self.add_requests(&mut status, &queues);
         let busy = |id| self.busy_sessions.get(&TargetId(id)).cloned();
         for target in &mut status.fates {
             target.connections = open(target.id);
@@ -207,6 +238,29 @@ impl AgentView {
             }
         }
         status
+    }
+
+    /// Completes the services in the mode `http`.
+    fn add_requests(&self, status: &mut Status, queues: &BTreeMap<SocketAddr, QueueStatus>) {
+        let (paths, services) = (&self.resources.paths, &self.agent.config().services);
+        let requests = paths.proxy.http().counts();
+        for service in status
+            .services
+            .iter_mut()
+            .filter(|it| it.mode == Mode::Http)
+        {
+            let name = &service.name;
+            service.connections = paths.http_clients(service.listen).unwrap_or(0);
+            service.requests = requests.get(name).copied();
+            service.paused_with = self.held_writes.get(&name.without_address()).cloned();
+            // As for writes, the first listener of a wildcard has the counts of the queue.
+            let reads = services
+                .get(&name.for_reads())
+                .filter(|_| !name.has_address());
+            if let Some(&queue) = reads.and_then(|reads| queues.get(&reads.listen)) {
+                service.queue.get_or_insert_default().merge(queue);
+            }
+        }
     }
 
     /// Returns the status and the counters, taken at the same time.
@@ -279,7 +333,9 @@ impl AgentView {
     fn services(&self, counts: &Counts) -> Vec<ServiceStats> {
         let installed = &self.agent.installed().services;
         let load_meter = self.resources.load_meter.lock();
-        let services = self.agent.config().services.values().map(|service| {
+        let client_meter = self.resources.client_meter.lock();
+        let requests = self.resources.paths.proxy.http().counts();
+        let services = self.agent.config().listening_services().map(|service| {
             let Service { name, listen, .. } = service;
             let mut stats = ServiceStats {
                 service: name.clone(),
@@ -288,7 +344,12 @@ impl AgentView {
                 refused: 0,
                 refusals: BTreeMap::new(),
                 redispatched: 0,
-                load: load_meter.service(*listen),
+                open: self.resources.paths.http_clients(*listen),
+                requests: requests.get(name).copied(),
+                load: match service.mode {
+                    Mode::Http => client_meter.service(*listen),
+                    _ => load_meter.service(*listen),
+                },
             };
             if let Some(entry) = installed.get(listen) {
                 stats.connections = counts.service(entry.id, Reason::Established);
@@ -324,6 +385,8 @@ impl AgentView {
         for (id, service, server) in former {
             *former_open.entry((service, server)).or_default() += open(id);
         }
+        let services = &self.agent.config().services;
+        let requests = self.resources.paths.proxy.policy().request_counts();
         let targets = present.into_iter().map(|(id, service, server)| {
             let load = installed.get(&id).map(|entry| {
                 let target = measured_target(id, entry);
@@ -333,7 +396,10 @@ impl AgentView {
             let incoming = counts.traffic(id, Direction::Forward);
             let outgoing = counts.traffic(id, Direction::Reply);
             TargetStats {
-                service: service.clone(),
+                service: match service.is_for_reads() {
+                    true => service.without_address(),
+                    false => service.clone(),
+                },
                 server: server.clone(),
                 id: id.0,
                 open: open(id) + former_open.get(&(service, server)).unwrap_or(&0),
@@ -345,6 +411,8 @@ impl AgentView {
                 refused: counters.refused,
                 cut_off: counters.cut_off,
                 resets: counts.resets(id),
+                requests: (services.get(service).filter(|it| it.mode == Mode::Http))
+                    .map(|_| requests.get(&id).copied().unwrap_or_default()),
                 load: load.unwrap_or_default(),
             }
         });
@@ -355,6 +423,15 @@ impl AgentView {
             service_targets.sort_by(|a, b| a.server.cmp(&b.server));
         }
         targets.sort_by(|a, b| (&a.service, &a.server).cmp(&(&b.service, &b.server)));
+        // A server can have a second target, for reads.
+        targets.dedup_by(|second, first| {
+            let is_same = first.requests.is_some()
+                && (&first.service, &first.server) == (&second.service, &second.server);
+            if is_same {
+                first.merge(second);
+            }
+            is_same
+        });
         targets
     }
 
@@ -457,18 +534,31 @@ impl AgentView {
         let FlowFilter {
             service, server, ..
         } = filter;
-        let installed = &self.agent.installed().services;
-        let service = match service {
-            None => None,
+        let installed = self.agent.installed();
+        let (service, of_service) = match service {
+            None => (None, None),
             Some(name) => {
-                let service = self.agent.config().services.get(name);
-                let entry = service.and_then(|service| installed.get(&service.listen));
                 let unknown = || QueryError::NotFound(format!("there is no service {name}"));
-                Some(entry.ok_or_else(unknown)?.id)
+                let mut services = self.agent.config().listening_services();
+                let service = services.find(|it| it.name == *name).ok_or_else(unknown)?;
+                let entry = installed
+                    .services
+                    .get(&service.listen)
+                    .ok_or_else(unknown)?;
+                match self.agent.reads_of(service) {
+                    None => (Some(entry.id), None),
+                    // Reads have another service ID.
+                    Some(reads) => {
+                        let targets = installed.targets.iter();
+                        let own = targets
+                            .filter(|(_, it)| [service.listen, reads.listen].contains(&it.listen));
+                        (None, Some(BTreeSet::from_iter(own.map(|(&id, _)| id))))
+                    }
+                }
             }
         };
         let targets = match server {
-            None => None,
+            None => of_service,
             Some(name) => {
                 let pools = self.agent.config().pools.values();
                 let mut servers = pools.flat_map(|pool| &pool.servers);
@@ -479,6 +569,7 @@ impl AgentView {
                 let of_server = |id: &TargetId| {
                     let names = self.agent.target_names(*id);
                     names.is_some_and(|(_, server)| server == name)
+                        && of_service.as_ref().is_none_or(|ids| ids.contains(id))
                 };
                 Some(ids.filter(of_server).collect())
             }

@@ -297,7 +297,10 @@ fn notice_event(notice: &Notice) -> AgentEvent {
     AgentEvent {
         pool: pool.cloned(),
         server: server.cloned(),
-        service: service.cloned(),
+        service: service.map(|name| match name.is_for_reads() {
+            true => name.without_address(),
+            false => name.clone(),
+        }),
         bad: notice.needs_attention(),
         ..AgentEvent::new(kind, notice.to_string())
     }

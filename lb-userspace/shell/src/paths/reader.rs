@@ -1,6 +1,7 @@
 //! Reads the counters and connections of both data paths, from any thread.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -30,6 +31,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// Replaces [`SILENCE_MAX`] for an interface that is known to lose packets.
 const LOSSY_SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// How long the status mentions a TLS handshake at a port in the mode `http`.
+const TLS_NOTE_TIME: Duration = Duration::from_mins(5);
 
 /// Reads the state of the kernel program.
 pub struct KernelReader {
@@ -171,10 +175,16 @@ impl PathReader {
         let denial = denial.max(self.proxy.policy().last_denial.get());
         let denial = denial.and_then(|denial| denial.concern(&status.services));
         status.host_concerns.extend(denial);
-        let queues = self.queues.status();
-        for service in &mut status.services {
-            service.queue = queues.get(&service.listen).copied();
+        for (service, client) in self.proxy.http().tls_clients(TLS_NOTE_TIME) {
+            let note = status.tls_note(&service, client);
+            status.host_concerns.extend(note);
         }
+    }
+
+    /// Returns the open connections of the clients, if the service at `listen` is in the mode `http`.
+    pub fn http_clients(&self, listen: SocketAddr) -> Option<u64> {
+        let is_http = self.proxy.http().has_service(listen);
+        is_http.then(|| self.proxy.policy().service_connections(listen).into())
     }
 
     /// Returns the usage of the connection tables. A connection of the proxy counts as two flows.

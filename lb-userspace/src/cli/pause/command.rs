@@ -13,7 +13,7 @@ use lb_api::{
     Confirmation, Grade, PauseRequest, PauseResponse, Role, ServerState, ServerStatus, Status, path,
 };
 use lb_config::text::printable_lines;
-use lb_config::{Route, ServiceName};
+use lb_config::{Mode, Route, ServiceName};
 use lb_host::process::log;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, PosixSpawnFlags, posix_spawnp};
@@ -22,9 +22,9 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-use super::Pause;
 use super::drain::{Drain, Paused};
 use super::switchover::{Leadership, Progress};
+use super::{Pause, describe_held};
 use crate::cli::client::RequestError;
 use crate::cli::{Failure, client};
 
@@ -38,6 +38,7 @@ const PEER_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Pauses the service, runs the program, and resumes the service.
 pub(super) fn run_during_pause(
     arguments: &Pause,
+    waits_for_writes: bool,
     program: &OsStr,
     program_arguments: &[OsString],
     out: &mut dyn Write,
@@ -53,20 +54,35 @@ pub(super) fn run_during_pause(
         arguments,
         sleep: &sleep,
         report: &mut |response| {
-            let PauseResponse { services, peers } = client::parse(&response?)?;
+            let PauseResponse {
+                services,
+                held,
+                peers,
+            } = client::parse(&response?)?;
             for service in &services {
                 print(out, &format!("{service}: paused, new connections wait"));
+            }
+            for service in &held {
+                print(out, &describe_held(service));
             }
             Confirmation::warnings(&peers).for_each(|line| print(out, &line));
             Ok(())
         },
         paused: None,
     };
-    let (drained, paused) = (drain.run(), drain.paused);
+    let drained = drain.run().and_then(|()| {
+        if waits_for_writes {
+            drain.wait_for_writes()
+        } else {
+            Ok(())
+        }
+    });
+    let paused = drain.paused;
     let Some(Paused {
         since,
         services,
         renewal,
+        ..
     }) = paused
     else {
         return drained;
@@ -125,19 +141,22 @@ pub(super) fn run_during_pause(
 }
 
 /// Adds `--drain` if the service's open connections would lose writes in a switchover. Rejects
-/// `--switchover` for a service that does not follow the leader, before any client waits.
-pub(super) fn fit_to_service(arguments: &mut Pause) -> Result<(), Failure> {
+/// `--switchover` for a service that does not follow the leader, before any client waits. Returns true if
+/// the command must wait for HTTP writes that no drain waits for.
+pub(super) fn fit_to_service(arguments: &mut Pause) -> Result<bool, Failure> {
     let status: Status = client::fetch(&arguments.connection.socket, path::STATUS)?;
     let name = arguments.service.without_address();
     if let Some(service) = status.services.iter().find(|it| it.name == name) {
         if arguments.switchover && service.route != Route::Leader {
             let problem = format!("{name} does not have route = \"leader\"; omit --switchover");
-            return conclude(vec![problem]);
+            return Err(Failure::DuringPause {
+                problems: vec![problem],
+            });
         }
         let pool = status.pool(&service.pool);
         arguments.drain |= pool.is_some_and(|pool| pool.loses_writes_in_switchover);
     }
-    Ok(())
+    Ok(!arguments.drain && status.services.iter().any(|it| it.mode == Mode::Http))
 }
 
 fn conclude(problems: Vec<String>) -> Result<(), Failure> {

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lb_api::{DrainingTarget, OpenWork, PauseRequest, PauseResponse, path};
-use lb_config::ServiceName;
+use lb_api::{DrainingTarget, OpenWork, PauseRequest, PauseResponse, Status, count, path};
+use lb_config::{Mode, ServiceName};
 use lb_engine::durations::WINDOW_PROBE_TIME;
 use lb_engine::sessions::{Hold, HoldPlan};
+use lb_host::process::log;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::Pause;
@@ -20,6 +21,9 @@ use crate::cli::{Failure, client};
 /// Time between two looks at the open connections during the pause. Clients wait this much longer.
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// How long a command without a drain waits for HTTP writes. Long polls and upgraded connections may never end.
+const WRITES_WAIT_MAX: Duration = Duration::from_secs(3);
+
 /// The agent's response to a request.
 type Response = Result<Vec<u8>, RequestError>;
 
@@ -29,8 +33,18 @@ pub(super) struct Paused {
     pub(super) since: Instant,
     /// The listeners of the service.
     pub(super) services: Vec<ServiceName>,
+    /// The other services whose HTTP writes the pause holds.
+    pub(super) held: Vec<ServiceName>,
     /// The request that renews the pause.
     pub(super) renewal: PauseRequest,
+}
+
+impl Paused {
+    /// Returns true if the pause applies to a target of `service`.
+    fn applies_to(&self, service: &ServiceName, is_for_reads: bool) -> bool {
+        let name = service.without_address();
+        self.services.contains(&name) || !is_for_reads && self.held.contains(&name)
+    }
 }
 
 /// A pause on its way to a service without connections.
@@ -95,6 +109,36 @@ impl Drain<'_> {
         self.pause(None, true)
     }
 
+    /// Waits until the servers have answered the HTTP writes that they got before the pause. After a change
+    /// of the leader, it would be unknown whether these were applied.
+    pub(super) fn wait_for_writes(&self) -> Result<(), Failure> {
+        let Some(paused) = &self.paused else {
+            return Ok(());
+        };
+        loop {
+            let status: Status = client::fetch(self.socket(), path::STATUS)?;
+            let is_http = |name: &ServiceName| {
+                let mut services = status.services.iter();
+                services.any(|it| it.name == *name && it.mode == Mode::Http)
+            };
+            let targets = status.fates.iter().filter(|it| {
+                !it.is_for_reads && paused.applies_to(&it.service, false) && is_http(&it.service)
+            });
+            let open: u64 = targets.map(|target| target.connections).sum();
+            if open == 0 {
+                return Ok(());
+            }
+            if paused.since.elapsed() >= WRITES_WAIT_MAX.min(self.arguments.timeout / 2) {
+                let open = count(open, "open HTTP request");
+                log::print_line(&format!(
+                    "lb: the command starts despite {open}; --drain would end them first"
+                ));
+                return Ok(());
+            }
+            (self.sleep)(HOLD_POLL_INTERVAL)?;
+        }
+    }
+
     /// Gives the agent the time to see a request on each busy connection, while no client waits yet.
     /// Returns the open work, unless the pause has to begin at once.
     fn watch(&self) -> Result<Option<OpenWork>, Failure> {
@@ -130,11 +174,12 @@ impl Drain<'_> {
         let since = Instant::now();
         let response = client::post(self.socket(), path::PAUSE, &request);
         if let Ok(body) = &response {
-            let PauseResponse { services, .. } = client::parse(body)?;
+            let PauseResponse { services, held, .. } = client::parse(body)?;
             let renewal = self.arguments.request();
             self.paused = Some(Paused {
                 since,
                 services,
+                held,
                 renewal,
             });
         }
@@ -171,13 +216,13 @@ impl Drain<'_> {
     ) -> Result<bool, Failure> {
         let Pause { scope, timeout, .. } = self.arguments;
         (self.sleep)(Duration::ZERO)?;
-        let Some(Paused {
-            since, services, ..
-        }) = self.paused.as_ref().filter(|_| self.arguments.drain)
+        let Some(paused @ Paused { since, .. }) =
+            self.paused.as_ref().filter(|_| self.arguments.drain)
         else {
             return Ok(true);
         };
-        let is_own = |target: &DrainingTarget| services.contains(&target.service.without_address());
+        let is_own =
+            |target: &DrainingTarget| paused.applies_to(&target.service, target.is_for_reads);
         loop {
             let is_draining = scope.is_draining(self.socket(), is_own, progress)?
                 && !progress.has_only_subscribers;

@@ -6,7 +6,9 @@
 use std::cmp::Reverse;
 use std::iter;
 
-use lb_api::{AgentEvent, ServerStatus, ServiceState, ServiceStatus, Urgency, printable};
+use lb_api::{
+    AgentEvent, ServerStatus, ServiceState, ServiceStatus, TargetStatus, Urgency, printable,
+};
 use lb_config::AdminState;
 use ratatui::Frame;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
@@ -24,6 +26,8 @@ const PROBLEMS_MAX: usize = 3;
 const WRAPPED_LINES_MAX: usize = 5;
 /// Maximum number of queues that are shown.
 const QUEUES_MAX: usize = 2;
+/// Maximum number of services whose requests are shown.
+const REQUEST_LINES_MAX: usize = 2;
 
 /// The titles and widths of the columns that show a [`Load`].
 const LOAD_COLUMNS: [(&str, u16); 4] = [("OPEN", 6), ("CONN/S", 6), ("IN/S", 6), ("OUT/S", 6)];
@@ -222,8 +226,26 @@ fn status_lines(view: &View, width: usize) -> Vec<Line<'static>> {
             .flat_map(|peers| wrap(peers, width))
             .map(|text| line(&text)),
     );
+    lines.extend(request_lines(view));
     lines.extend(queue_lines(&view.snapshot.status.services));
     lines
+}
+
+/// Describes the requests of the services in the mode `http`, the busiest ones first.
+fn request_lines(view: &View) -> impl Iterator<Item = Line<'static>> {
+    let services = view.snapshot.stats.services.iter().filter_map(|it| {
+        Some((
+            &it.service,
+            it.requests?,
+            view.service_load(&it.service).requests,
+        ))
+    });
+    let mut services = Vec::from_iter(services);
+    services.sort_by(|a, b| b.2.total_cmp(&a.2));
+    let services = services.into_iter().take(REQUEST_LINES_MAX);
+    services.map(|(name, requests, rate)| {
+        line(&format!("{name}: {} req/s; {requests}", per_second(rate)))
+    })
 }
 
 /// Describes the queues in which connections wait or have waited, the longest ones first.
@@ -307,8 +329,14 @@ fn draw_services(view: &View, frame: &mut Frame<'_>, area: Rect) {
     };
     let header = header.chain([Cell::new("LISTEN"), Cell::new(targets_title)]);
     let rows = services.into_iter().take(rows_max).map(|service| {
-        let targets = service.targets.iter().map(|target| target.server.as_str());
-        let targets: Vec<&str> = targets.collect();
+        let names = |targets: &[TargetStatus]| {
+            Vec::from_iter(targets.iter().map(|target| target.server.as_str())).join(" ")
+        };
+        let reads = service
+            .reads
+            .iter()
+            .map(|reads| format!("; reads {}", names(&reads.targets)));
+        let targets = names(&service.targets) + &reads.collect::<String>();
         let cells = [
             Cell::new(service.name.to_string()),
             state(service.state.label(table_is_full)),
@@ -316,10 +344,7 @@ fn draw_services(view: &View, frame: &mut Frame<'_>, area: Rect) {
         let cells = cells
             .into_iter()
             .chain(load_cells(view.service_load(&service.name)));
-        Row::new(cells.chain([
-            Cell::new(service.listen.to_string()),
-            Cell::new(targets.join(" ")),
-        ]))
+        Row::new(cells.chain([Cell::new(service.listen.to_string()), Cell::new(targets)]))
     });
     let table = Table::new(rows, widths).header(Row::new(header).style(Modifier::BOLD));
     frame.render_widget(table, area);

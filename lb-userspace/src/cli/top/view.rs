@@ -65,6 +65,7 @@ pub(super) enum Mode {
 pub(super) struct Load {
     pub(super) open: u64,
     pub(super) connections: f64,
+    pub(super) requests: f64,
     pub(super) bytes_in: f64,
     pub(super) bytes_out: f64,
 }
@@ -74,6 +75,7 @@ pub(super) struct Load {
 struct Totals {
     open: u64,
     connections: u64,
+    requests: u64,
     bytes_in: u64,
     bytes_out: u64,
 }
@@ -83,6 +85,7 @@ impl Totals {
         Load {
             open: self.open,
             connections: rate(previous.connections, self.connections, elapsed),
+            requests: rate(previous.requests, self.requests, elapsed),
             bytes_in: rate(previous.bytes_in, self.bytes_in, elapsed),
             bytes_out: rate(previous.bytes_out, self.bytes_out, elapsed),
         }
@@ -167,11 +170,28 @@ impl View {
             };
             let server = servers.entry((pool.clone(), target.server.clone()));
             let service = services.entry(target.service.without_address());
-            for totals in [server.or_default(), service.or_default()] {
-                totals.open += target.open;
-                totals.connections += target.connections;
+            // In the mode `http`, a target counts requests, and the service has the connections.
+            let all = [
+                (server.or_default(), true),
+                (service.or_default(), target.requests.is_none()),
+            ];
+            for (totals, has_connections) in all {
+                if has_connections {
+                    totals.open += target.open;
+                    totals.connections += target.connections;
+                }
                 totals.bytes_in += target.bytes_in;
                 totals.bytes_out += target.bytes_out;
+            }
+        }
+        for service in &stats.services {
+            if let Some(open) = service.open {
+                let totals = services
+                    .entry(service.service.without_address())
+                    .or_default();
+                totals.open += open;
+                totals.connections += service.connections;
+                totals.requests += service.requests.map_or(0, |requests| requests.total);
             }
         }
         self.servers = compute_rates(servers, &self.servers, elapsed);
@@ -194,6 +214,7 @@ impl View {
         loads.fold(Load::default(), |sum, service_load| Load {
             open: sum.open + service_load.open,
             connections: sum.connections + service_load.connections,
+            requests: sum.requests + service_load.requests,
             bytes_in: sum.bytes_in + service_load.bytes_in,
             bytes_out: sum.bytes_out + service_load.bytes_out,
         })

@@ -1,9 +1,9 @@
 //! The lines of the connection log: all fields, and all ways in which a connection can end. The
 //! tables in the manual are generated from these lists.
 //!
-//! The text format begins like HAProxy's `option tcplog`, so that programs that parse HAProxy's log
-//! can parse this log, too. Fields that only `lb` has are at the end. The JSON format uses the
-//! names from HAProxy's manual.
+//! The text format begins like HAProxy's `option tcplog`, or `option httplog` for a request, so that
+//! programs that parse HAProxy's log can parse this log, too.
+//! Fields that only `lb` has are at the end. The JSON format uses the names from HAProxy's manual.
 
 use std::io::Write as _;
 use std::net::IpAddr;
@@ -16,6 +16,7 @@ use lb_common::wire::addr::{Ipv6, Port};
 use lb_config::LineFormat;
 use lb_engine::ResetCause;
 use lb_kernel::tables::canonical_socket_address;
+use lb_proxy::LoggedRequest;
 
 use super::names::ConnectionNames;
 
@@ -49,6 +50,8 @@ enum Value<'a> {
 pub struct LogLine<'a> {
     /// The kernel's record.
     pub ended: &'a EndedConnection,
+    /// `None` for the line of a connection.
+    pub request: Option<&'a LoggedRequest>,
     /// Names of the service, pool and server.
     pub names: ConnectionNames<'a>,
     /// Reason of the last reset of the target's connections.
@@ -198,6 +201,91 @@ pub const FIELDS: &[Field] = &[
         Value::Text(line.termination().0)
     }),
 ];
+
+/// The fields for a request, in the order of the text format. The separators have a 0 or a dash for each
+/// field of HAProxy that `lb` lacks.
+pub const REQUEST_FIELDS: &[Field] = &[
+    FIELDS[0],
+    FIELDS[1],
+    field(
+        " [",
+        "request_date",
+        "%tr",
+        "time at which the head of the request was complete",
+        |line| line.accept_date(),
+    ),
+    FIELDS[3],
+    FIELDS[4],
+    Field {
+        content: "the last server that was selected; `<NOSRV>` if there was none",
+        ..FIELDS[5]
+    },
+    Field {
+        separator: " 0/",
+        content: "time in ms that the request waited for a server",
+        ..FIELDS[6]
+    },
+    field(
+        "/0/0/",
+        "Ta",
+        "%Ta",
+        "time in ms until the end of the answer",
+        |line| line.duration(),
+    ),
+    field(
+        " ",
+        "status_code",
+        "%ST",
+        "status that the client got; -1 if it got none",
+        |line| {
+            let status = line.request.and_then(|request| request.status);
+            status.map_or(Value::Unknown("-1"), |status| Value::Number(status.into()))
+        },
+    ),
+    Field {
+        separator: " 0 - - ",
+        variable: "%tsc",
+        ..FIELDS[10]
+    },
+    field(
+        " 0/0/0/0/",
+        "retries",
+        "%rc",
+        "how often the request was sent again",
+        |line| Value::Number(line.request.map_or(0, |request| request.repeats.into())),
+    ),
+    field(" 0/0 \"", "method", "%HM", "method", |line| {
+        Value::Text(line.request.map_or("", |request| &request.method))
+    }),
+    field(
+        " ",
+        "path",
+        "%HPO",
+        "the first 1024 bytes of the path, never the query",
+        |line| Value::Text(line.request.map_or("", |request| &request.path)),
+    ),
+    Field {
+        separator: "\" ",
+        ..FIELDS[21]
+    },
+    FIELDS[22],
+    Field {
+        content: "`answered`, `client_closed` before an answer, or the `error` of an answer of `lb` itself",
+        ..FIELDS[23]
+    },
+];
+
+/// Returns the value of the field `end` for a request, and HAProxy's `termination_state`.
+const fn request_termination(request: &LoggedRequest) -> (&'static str, &'static str) {
+    match (request.error, request.status) {
+        (_, None) => ("client_closed", "CD--"),
+        (None, Some(_)) => ("answered", "----"),
+        (Some(error), Some(502)) => (error, "SH--"),
+        (Some(error), Some(503)) => (error, "SC--"),
+        (Some(error), Some(504)) => (error, "sH--"),
+        (Some(error), Some(_)) => (error, "PR--"),
+    }
+}
 
 /// How an established connection can end: the value of the field `end`, HAProxy's
 /// `termination_state`, and the meaning.
@@ -369,6 +457,9 @@ impl LogLine<'_> {
 
     /// Returns the value of the field `end`, and HAProxy's `termination_state`.
     fn termination(&self) -> (&'static str, &'static str) {
+        if let Some(request) = self.request {
+            return request_termination(request);
+        }
         let established = |word| {
             let found = ENDS.iter().find(|(known, ..)| *known == word);
             (word, found.map_or("--", |(_, state, _)| state))
@@ -401,8 +492,15 @@ impl LogLine<'_> {
         out.push(b'\n');
     }
 
+    const fn fields(&self) -> &'static [Field] {
+        match self.request {
+            Some(_) => REQUEST_FIELDS,
+            None => FIELDS,
+        }
+    }
+
     fn write_text(&self, out: &mut Vec<u8>) {
-        for field in FIELDS {
+        for field in self.fields() {
             out.extend_from_slice(field.separator.as_bytes());
             // Writing to memory does not fail.
             let _ = match (field.value)(self) {
@@ -426,7 +524,7 @@ impl LogLine<'_> {
 
     fn write_json(&self, out: &mut Vec<u8>) {
         let mut separator = b'{';
-        for field in FIELDS {
+        for field in self.fields() {
             let value = (field.value)(self);
             if matches!(value, Value::Unsupported) {
                 continue;
@@ -484,9 +582,18 @@ mod tests {
     }
 
     fn line(ended: &EndedConnection, format: LineFormat) -> String {
+        line_with(ended, None, format)
+    }
+
+    fn line_with(
+        ended: &EndedConnection,
+        request: Option<&LoggedRequest>,
+        format: LineFormat,
+    ) -> String {
         let server = (ended.target != TargetId::NONE).then_some("srv1".into());
         let line = LogLine {
             ended,
+            request,
             names: ConnectionNames {
                 service: "fnt".into(),
                 pool: "bck".into(),
@@ -555,10 +662,29 @@ mod tests {
     }
 
     #[test]
+    fn the_text_of_a_request_starts_like_haproxys_httplog() {
+        let request = LoggedRequest {
+            method: "PUT".to_owned(),
+            path: "/kv/a".to_owned(),
+            status: Some(502),
+            error: Some("connection_terminated"),
+            has_server: true,
+            repeats: 2,
+            waited: Duration::from_millis(341),
+        };
+        assert_eq!(
+            line_with(&ended(), Some(&request), LineFormat::Text),
+            "10.0.1.2:33313 [06/Feb/2009:12:12:51.443] fnt bck/srv1 0/341/0/0/5007 502 0 - - SH-- \
+             0/0/0/0/2 0/0 \"PUT /kv/a\" 10.0.0.11:8081 connection_terminated\n"
+        );
+    }
+
+    #[test]
     fn control_characters_in_names_are_escaped() {
         let ended = ended();
         let line = LogLine {
             ended: &ended,
+            request: None,
             names: ConnectionNames {
                 service: "a b\n\u{1b}[2J\"".into(),
                 pool: "-".into(),

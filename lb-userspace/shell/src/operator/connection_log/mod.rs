@@ -1,5 +1,5 @@
-//! The connection log. A thread reads the records of closed connections from the kernel and the
-//! proxy, and writes a line for each.
+//! The connection log. A thread reads the records of closed connections and of requests from the
+//! kernel and the proxy, and writes a line for each.
 //!
 //! Nothing waits for this thread. If the lines cannot be written fast enough, the buffers of the
 //! records fill up. Records that do not fit are lost and counted. Lines cannot be
@@ -40,7 +40,7 @@ use self::line::LogLine;
 use self::names::NameTable;
 use self::output::{Output, syslog_header};
 use crate::paths::PathReader;
-use lb_proxy::LogBuffer;
+use lb_proxy::{LogBuffer, LogEntry};
 
 /// Time between two reads of the ring buffer. The kernel does not wake up the thread for each
 /// record. The buffer can hold the records of one interval at 100,000 connections per second.
@@ -333,8 +333,11 @@ impl LogWorker {
     }
 
     /// Removes a record from the buffer of the proxy or of the kernel.
-    fn next_record(&mut self) -> Option<EndedConnection> {
-        let in_kernel = || read_from(&self.records.as_mut()?.ended.next()?);
+    fn next_record(&mut self) -> Option<LogEntry> {
+        let in_kernel = || {
+            let ended: EndedConnection = read_from(&self.records.as_mut()?.ended.next()?)?;
+            Some(ended.into())
+        };
         self.state.proxied.next().or_else(in_kernel)
     }
 
@@ -347,17 +350,22 @@ impl LogWorker {
             _ => String::new(),
         };
         while self.chunk.len() < CHUNK_SIZE
-            && let Some(ended) = self.next_record()
+            && let Some(entry) = self.next_record()
         {
+            let (ended, request) = (&entry.ended, entry.request.as_deref());
             let reset_cause = self.reset_causes.get(&ended.target).copied();
             let line = LogLine {
-                ended: &ended,
-                names: self.names.look_up(&ended),
+                ended,
+                request,
+                names: self.names.look_up(&entry),
                 reset_cause: reset_cause.unwrap_or_default(),
-                waited: self.queues.take_wait(
-                    canonical_socket_address(ended.client, ended.client_port),
-                    canonical_socket_address(ended.vip, ended.vip_port),
-                ),
+                waited: match request {
+                    Some(request) => request.waited,
+                    None => self.queues.take_wait(
+                        canonical_socket_address(ended.client, ended.client_port),
+                        canonical_socket_address(ended.vip, ended.vip_port),
+                    ),
+                },
                 boot_time,
             };
             self.chunk.extend_from_slice(header.as_bytes());

@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use lb_common::tables::log::EndedConnection;
 use lb_common::tables::target::TargetId;
 use lb_config::{Config, PoolName, ServerName, ServiceName};
 use lb_kernel::tables::canonical_socket_address;
+use lb_proxy::LogEntry;
 
 /// Names for a connection. If a service or server is no longer in the configuration, its address is
 /// used as its name.
@@ -42,7 +42,7 @@ impl NameTable {
             (name, Arc::new(servers.collect::<HashMap<_, _>>()))
         });
         let pools: HashMap<_, _> = pools.collect();
-        let services = config.services.values().map(|service| {
+        let services = config.listening_services().map(|service| {
             let servers = pools.get(&service.pool).cloned().unwrap_or_default();
             let listener = Listener {
                 service: service.name.clone(),
@@ -63,11 +63,14 @@ impl NameTable {
         Self(services.collect())
     }
 
-    /// Returns the names for a connection.
-    pub fn look_up(&self, ended: &EndedConnection) -> ConnectionNames<'_> {
+    /// Returns the names for a connection or a request.
+    pub fn look_up(&self, LogEntry { ended, request }: &LogEntry) -> ConnectionNames<'_> {
         let vip = canonical_socket_address(ended.vip, ended.vip_port);
         let listener = self.0.get(&vip);
-        let server = (ended.target != TargetId::NONE).then(|| {
+        let has_server = request
+            .as_ref()
+            .map_or(ended.target != TargetId::NONE, |it| it.has_server);
+        let server = has_server.then(|| {
             let address = canonical_socket_address(ended.server, ended.server_port);
             let known = listener.and_then(|listener| listener.servers.get(&address));
             known.map_or_else(|| address.to_string().into(), |name| name.as_str().into())

@@ -40,6 +40,11 @@ pub(super) fn build_trace(
     let view = ServiceView { service, pool };
     let mut steps = vec![step("service", view.describe(listen))];
     steps.extend(
+        service
+            .and_then(describe_requests)
+            .map(|found| step("requests", found)),
+    );
+    steps.extend(
         status
             .problems
             .iter()
@@ -97,6 +102,18 @@ pub(super) fn apply_full_table(trace: &mut Trace, table: &TableStats) {
     trace.shares.clear();
     trace.conclusion =
         "refused with a RST when its handshake ends: the connection table is full".to_owned();
+}
+
+/// Describes the routes of a service in the mode `http`, because the policy only traces one of them.
+fn describe_requests(service: &ServiceStatus) -> Option<String> {
+    let each = "each request gets its own server";
+    (service.mode == lb_config::Mode::Http).then(|| match service.reads {
+        Some(_) => format!(
+            "{each}, and this trace is for a write; writes: {}",
+            service.describe_targets(usize::MAX)
+        ),
+        None => each.to_owned(),
+    })
 }
 
 fn step(step: &str, found: impl Into<String>) -> TraceStep {

@@ -201,7 +201,12 @@ impl PageStateBuilder {
             page_state.add(format!("load/{pool}/{server}"), load);
         }
         for service in status.merged_services() {
+            let lacks_reads =
+                (service.reads.as_ref()).is_some_and(|it| it.state == ServiceState::NoTarget);
             let state = match service.state {
+                ServiceState::Serving if lacks_reads => "no-reads",
+                ServiceState::NoTarget if service.reads.is_some() && !lacks_reads => "no-writes",
+                ServiceState::Paused if service.paused_with.is_some() => "writes-paused",
                 ServiceState::NoTarget if service.queue.is_some() => "waiting",
                 state => state.label(stats.table.refuses),
             };
@@ -209,6 +214,8 @@ impl PageStateBuilder {
             let fact = json!({
                 "name": service.name, "listen": service.listen, "route": service.route,
                 "pool": service.pool, "state": state, "queue": service.queue,
+                "reads": service.reads.as_ref().map(|reads| reads.route),
+                "requests": service.requests.map(|requests| requests.to_string()),
                 "wrong": state != ServiceState::Serving.word() || is_silent,
             });
             page_state.add(format!("service/{}", service.name), &fact);
@@ -304,6 +311,7 @@ impl PageStateBuilder {
         for entry in &stats.services {
             let previous = services.get(&entry.service);
             let load = Load {
+                open: entry.open.unwrap_or(0),
                 opened: rate(
                     entry.connections,
                     previous.map_or(0, |previous| previous.connections),
@@ -345,8 +353,10 @@ impl PageStateBuilder {
                 incoming: rate(entry.bytes_in, previous(|entry| entry.bytes_in)),
                 outgoing: rate(entry.bytes_out, previous(|entry| entry.bytes_out)),
             };
+            // In the mode `http`, the service has the connections, and a target has requests.
+            let open = entry.requests.map_or(entry.open, |_| 0);
             let usage = Usage {
-                load,
+                load: Load { open, ..load },
                 connections: 0,
                 bytes: entry.bytes_in + entry.bytes_out,
             };
@@ -399,7 +409,7 @@ fn agent_fact(status: &Status, may_change: bool) -> Value {
 fn services_by_server(status: &Status) -> HashMap<(&PoolName, &ServerName), Vec<&ServiceName>> {
     let mut serves: HashMap<_, Vec<_>> = HashMap::new();
     for service in status.configured_services() {
-        for target in &service.targets {
+        for target in service.all_targets() {
             let server = (&service.pool, &target.server);
             serves.entry(server).or_default().push(&service.name);
         }

@@ -85,6 +85,7 @@ impl Metrics {
         pools::write_pools(&mut response, status);
         pools::write_servers(&mut response, status);
         services::write_services(&mut response, status, stats);
+        services::write_requests(&mut response, stats);
         let mut targets = self.totals.lock();
         targets.update(&stats.targets);
         targets.write(&mut response);

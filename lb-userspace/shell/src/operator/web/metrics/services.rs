@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use lb_api::{ServiceState, Stats, Status};
+use lb_api::{RequestCounts, ServiceState, Stats, Status};
 use lb_common::base::reason::Reason;
 
 use super::text::{Response, integer, seconds};
@@ -23,6 +23,16 @@ pub(super) fn write_services(response: &mut Response, status: &Status, stats: &S
         "lb_service_targets",
         "Servers that get new connections of the service.",
         |(service, _)| integer(service.targets.len() as u64),
+    );
+    services.gauge(
+        "lb_service_read_targets",
+        "Servers that get new reads of the service, if reads have their own route.",
+        |(service, _)| integer(service.reads.as_ref()?.targets.len() as u64),
+    );
+    services.gauge(
+        "lb_service_client_connections",
+        "Open connections of the clients of a service in the mode http.",
+        |(_, stats)| integer(stats.as_ref()?.open?),
     );
     services.counter(
         "lb_service_connections_total",
@@ -90,5 +100,39 @@ pub(super) fn write_services(response: &mut Response, status: &Status, stats: &S
         "lb_service_refused_total",
         "Rejected connections by verdict reason. The reason is queued if the queue rejected them.",
         |&refused| integer(refused),
+    );
+}
+
+/// Writes the metrics of the services in the mode `http`.
+pub(super) fn write_requests(response: &mut Response, stats: &Stats) {
+    let services = stats.services.iter();
+    let services = services.filter_map(|it| Some(([it.service.as_str()], it.requests?)));
+    let mut group = response.group(&["service"], services.clone());
+    group.counter("lb_service_requests_total", "HTTP requests.", |requests| {
+        integer(requests.total)
+    });
+    group.counter(
+        "lb_service_request_waits_total",
+        "Requests that have waited for a server.",
+        |requests| integer(requests.waits),
+    );
+    group.counter(
+        "lb_service_request_repeats_total",
+        "How often a request was sent again.",
+        |requests| integer(requests.repeats),
+    );
+    group.counter(
+        "lb_service_request_errors_total",
+        "Requests that lb has answered itself, with an error.",
+        |requests| integer(requests.errors),
+    );
+    let answers = services.flat_map(|([service], requests)| {
+        let labels = RequestCounts::CLASSES.map(|class| [service, class]);
+        labels.into_iter().zip(requests.answers())
+    });
+    response.group(&["service", "code"], answers).counter(
+        "lb_service_responses_total",
+        "Answers to the clients by class of status: 1xx to 5xx.",
+        |&count| integer(count),
     );
 }

@@ -4,7 +4,7 @@
 //! route changes. The metrics add the counts of its earlier IDs, so they do not go back to 0 after
 //! such a change.
 
-use lb_api::TargetStats;
+use lb_api::{RequestCounts, TargetStats};
 use lb_config::{ServerName, ServiceName};
 
 use super::text::{Response, integer};
@@ -15,7 +15,7 @@ type Counter = (&'static str, &'static str, fn(&TargetStats) -> u64);
 const COUNTERS: [Counter; 7] = [
     (
         "lb_target_connections_total",
-        "Connections to the server.",
+        "Connections to the server. In the mode http: requests.",
         |target| target.connections,
     ),
     (
@@ -63,6 +63,10 @@ struct Target {
     counts: Counts,
     /// Sum of the counters of its earlier IDs.
     earlier_ids: Counts,
+    /// In the mode `http`: its requests, including `earlier_requests`.
+    requests: Option<RequestCounts>,
+    /// The requests of its earlier IDs.
+    earlier_requests: RequestCounts,
 }
 
 /// The last values of all targets, sorted by name.
@@ -82,7 +86,19 @@ impl TargetTotals {
             {}
             let before =
                 previous_targets.next_if(|target| (&target.service, &target.server) == name);
+            let earlier_requests = match &before {
+                Some(before) if before.id == target.id => before.earlier_requests,
+                before => before
+                    .as_ref()
+                    .and_then(|it| it.requests)
+                    .unwrap_or_default(),
+            };
             Target {
+                earlier_requests,
+                requests: target.requests.map(|mut requests| {
+                    requests += earlier_requests;
+                    requests
+                }),
                 service: target.service.clone(),
                 server: target.server.clone(),
                 id: target.id,
@@ -109,7 +125,7 @@ impl TargetTotals {
         let mut targets = response.group(&["service", "server"], targets);
         targets.gauge(
             "lb_target_current_connections",
-            "Open connections of the service to the server.",
+            "Open connections of the service to the server. In the mode http: open requests.",
             |target| integer(target.open),
         );
         for (index, (name, help, _)) in COUNTERS.into_iter().enumerate() {
@@ -117,5 +133,38 @@ impl TargetTotals {
                 integer(target.earlier_ids[index] + target.counts[index])
             });
         }
+        self.write_requests(response);
+    }
+
+    fn write_requests(&self, response: &mut Response) {
+        let targets = self
+            .0
+            .iter()
+            .filter_map(|it| Some(([it.service.as_str(), it.server.as_str()], it.requests?)));
+        let mut group = response.group(&["service", "server"], targets.clone());
+        group.counter(
+            "lb_target_requests_total",
+            "HTTP requests to the server.",
+            |requests| integer(requests.total),
+        );
+        group.counter(
+            "lb_target_request_repeats_total",
+            "Requests that were sent again after this server had failed or refused them.",
+            |requests| integer(requests.repeats),
+        );
+        group.counter(
+            "lb_target_request_errors_total",
+            "Requests that the server has not answered.",
+            |requests| integer(requests.errors),
+        );
+        let answers = targets.flat_map(|([service, server], requests)| {
+            let labels = RequestCounts::CLASSES.map(|class| [service, server, class]);
+            labels.into_iter().zip(requests.answers())
+        });
+        response.group(&["service", "server", "code"], answers).counter(
+            "lb_target_responses_total",
+            "Answers of the server by class of status, including those that a repeat has hidden.",
+            |&count| integer(count),
+        );
     }
 }

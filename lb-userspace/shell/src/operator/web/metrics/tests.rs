@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use lb_api::{CheckStatus, LoadStats, PeerStatus, QueueStatus, TargetStats};
+use lb_api::{
+    CheckStatus, LoadStats, PeerStatus, QueueStatus, ReadsStatus, RequestCounts, TargetStats,
+};
 
 use super::text::write_labels;
 use super::*;
@@ -31,6 +33,12 @@ fn full_snapshot() -> Snapshot {
         longest_ms: 341,
         ..QueueStatus::default()
     });
+    status.services[0].reads = Some(ReadsStatus {
+        route: lb_config::Route::Any,
+        state: lb_api::ServiceState::NoTarget,
+        targets: Vec::new(),
+        since_ms: 0,
+    });
     let mut peer = PeerStatus::new([10, 0, 0, 9].into());
     peer.add_missing("they are not replicated yet", 3);
     peer.report = Some(lb_api::PeerReport::default());
@@ -47,7 +55,16 @@ fn full_snapshot() -> Snapshot {
     )
     .unwrap();
     stats.targets = vec![target("web", "n1", 1, 100)];
+    (stats.services[0].open, stats.services[0].requests) = (Some(2), Some(requests(8)));
     all
+}
+
+fn requests(total: u64) -> RequestCounts {
+    RequestCounts {
+        total,
+        status_2xx: total,
+        ..RequestCounts::default()
+    }
 }
 
 fn target(service: &str, server: &str, id: u32, count: u64) -> TargetStats {
@@ -64,6 +81,7 @@ fn target(service: &str, server: &str, id: u32, count: u64) -> TargetStats {
         refused: count,
         cut_off: count,
         resets: count,
+        requests: Some(requests(count)),
         load: LoadStats::default(),
     }
 }
@@ -173,12 +191,13 @@ fn counters_continue_when_a_server_gets_a_new_id() {
         let mut snapshot = snapshot();
         Arc::make_mut(&mut snapshot.stats).targets = targets;
         let text = metrics.write(&snapshot);
-        let line = |line: &str| {
-            let value =
-                line.strip_prefix("lb_target_connections_total{service=\"s\",server=\"a\"} ")?;
-            value.parse::<u64>().ok()
-        };
-        text.lines().find_map(line)
+        let [connections, requests] = ["connections", "requests"].map(|name| {
+            let prefix = format!("lb_target_{name}_total{{service=\"s\",server=\"a\"}} ");
+            text.lines()
+                .find_map(|line| line.strip_prefix(&prefix)?.parse::<u64>().ok())
+        });
+        assert_eq!(connections, requests);
+        connections
     };
     assert_eq!(total(vec![target("s", "a", 1, 10)]), Some(10));
     assert_eq!(total(vec![target("s", "a", 1, 12)]), Some(12));

@@ -224,10 +224,11 @@ class Service {
     const { slots } = this;
     write(slots.name, fact.name);
     write(slots.listen, fact.listen);
-    write(slots.route, ROUTES[fact.route] ?? fact.route);
+    const [route, reads] = [fact.route, fact.reads].map((name) => ROUTES[name] ?? name);
+    write(slots.route, reads ? `writes: ${route}; reads: ${reads}` : route);
     write(slots.state, SERVICE_STATES[fact.state] ?? fact.state);
     slots.state.dataset.state = fact.state;
-    write(slots.queue, describeQueue(fact.queue));
+    write(slots.queue, [fact.requests, describeQueue(fact.queue)].filter(Boolean).join("; "));
   }
 
   updateRates(rates) {

@@ -7,6 +7,9 @@ export const SERVICE_STATES = {
   "no-target": "refuses connections",
   waiting: "connections wait",
   paused: "is paused",
+  "writes-paused": "writes are paused",
+  "no-writes": "has no server for writes",
+  "no-reads": "has no server for reads",
   "table-full": "refuses connections, table full",
 };
 
