@@ -246,6 +246,9 @@ pub struct ServiceStatus {
     /// In the mode `http`: its requests. The first listener of a wildcard has those of all listeners.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<RequestCounts>,
+    /// In the mode `http`: the requests that are open at the servers of `route`, including upgraded ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub open_writes: Option<u64>,
     /// Open connections, including those to servers that get no new ones. In the mode `http`: the
     /// connections of the clients.
     pub connections: u64,

@@ -312,6 +312,7 @@ fn service(
         resumes_in_ms: None,
         paused_with: None,
         reads: None,
+        open_writes: None,
         requests: None,
         targets,
     }

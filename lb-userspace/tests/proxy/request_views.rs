@@ -169,6 +169,8 @@ fn all_views_count_the_requests_of_one_service() {
         (None, 2)
     );
 
+    assert_eq!(agent.query::<Status>("status").proxied, 1);
+
     let status = agent.lb(&["status"]);
     let listen = agent.address();
     expect_line(
@@ -346,8 +348,9 @@ fn a_tls_handshake_gets_a_note_with_the_port_at_layer_4() {
 fn the_command_of_a_pause_waits_for_open_writes_but_not_for_reads() {
     let cluster = Cluster::start("replicas-first");
     let agent = &cluster.agent;
+    let (reader, at_replica) = (cluster.send("GET /long"), cluster.replica.accept());
+    agent.lb(&["drain", "p/n2"]);
     for options in ["", "--drain"] {
-        let (_reader, _at_replica) = (cluster.send("GET /long"), cluster.replica.accept());
         let (writer, at_leader) = (cluster.send("PUT /a"), cluster.leader.accept());
         let line = format!("pause write --timeout 120s --settle 0s {options} -- touch started");
         let mut command = agent.command(&Vec::from_iter(line.split_whitespace()));
@@ -361,6 +364,8 @@ fn the_command_of_a_pause_waits_for_open_writes_but_not_for_reads() {
         assert!(pause.wait().unwrap().success());
         fs::remove_file(agent.path("started")).unwrap();
     }
+    answer(&at_replica, 200);
+    assert!(read_head(&reader).contains(" 200"));
 }
 
 #[test]

@@ -231,6 +231,7 @@ impl Agent {
                 since_ms: since_ms(reads),
             }),
             requests: None,
+            open_writes: None,
             connections: 0,
             is_imbalanced: false,
             queue: None,

@@ -73,7 +73,9 @@ pub(super) fn log_listeners(config: &Config) {
             true => wildcard_of(service.listen),
             false => service.listen,
         };
-        info!("service {name} listens on {listen}: route {route} of pool {pool}");
+        let reads = service.reads.filter(|reads| reads != route);
+        let reads = reads.map_or_else(String::new, |reads| format!(", reads {reads}"));
+        info!("service {name} listens on {listen}: route {route} of pool {pool}{reads}");
     }
     if let more @ 1.. = services.count() {
         info!("`lb status` lists these services, and {more} more");

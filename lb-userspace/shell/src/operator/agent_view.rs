@@ -250,6 +250,8 @@ impl AgentView {
             .filter(|it| it.mode == Mode::Http)
         {
             let name = &service.name;
+            // The targets have counted requests.
+            service.open_writes = Some(service.connections);
             service.connections = paths.http_clients(service.listen).unwrap_or(0);
             service.requests = requests.get(name).copied();
             service.paused_with = self.held_writes.get(&name.without_address()).cloned();

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use lb_api::{DrainingTarget, OpenWork, PauseRequest, PauseResponse, Status, count, path};
-use lb_config::{Mode, ServiceName};
+use lb_config::ServiceName;
 use lb_engine::durations::WINDOW_PROBE_TIME;
 use lb_engine::sessions::{Hold, HoldPlan};
 use lb_host::process::log;
@@ -117,14 +117,11 @@ impl Drain<'_> {
         };
         loop {
             let status: Status = client::fetch(self.socket(), path::STATUS)?;
-            let is_http = |name: &ServiceName| {
-                let mut services = status.services.iter();
-                services.any(|it| it.name == *name && it.mode == Mode::Http)
-            };
-            let targets = status.fates.iter().filter(|it| {
-                !it.is_for_reads && paused.applies_to(&it.service, false) && is_http(&it.service)
-            });
-            let open: u64 = targets.map(|target| target.connections).sum();
+            let services = status
+                .services
+                .iter()
+                .filter(|it| paused.applies_to(&it.name, false));
+            let open: u64 = services.filter_map(|service| service.open_writes).sum();
             if open == 0 {
                 return Ok(());
             }

@@ -335,7 +335,7 @@ fn draw_services(view: &View, frame: &mut Frame<'_>, area: Rect) {
         let reads = service
             .reads
             .iter()
-            .map(|reads| format!("; reads {}", names(&reads.targets)));
+            .map(|reads| format!(" / {}", names(&reads.targets)));
         let targets = names(&service.targets) + &reads.collect::<String>();
         let cells = [
             Cell::new(service.name.to_string()),

@@ -100,6 +100,43 @@ fn press_keys(view: &mut View, keys: &str) -> Option<UserRequest> {
 }
 
 #[test]
+fn a_service_in_the_mode_http_shows_its_requests_and_the_connections_of_its_clients() {
+    let with_requests = |total: u64| {
+        let mut snapshot = snapshot(total);
+        let requests = lb_api::RequestCounts {
+            total,
+            status_2xx: total,
+            repeats: 1,
+            ..Default::default()
+        };
+        let target =
+            json!({ "id": 2, "server": "n2", "address": "10.0.0.12:8081", "connections": 0 });
+        let reads =
+            json!({ "route": "any", "state": "serving", "targets": [target], "since_ms": 0 });
+        snapshot.status.services[0].reads = from_value(reads).unwrap();
+        let service = json!({
+            "service": "kv-write", "listen": "10.0.0.100:8080", "connections": 7, "refused": 0,
+            "open": 7, "requests": requests,
+        });
+        snapshot.stats.services = lb_api::sample::stats(json!({ "services": [service] })).services;
+        snapshot.stats.targets[0].requests = Some(requests);
+        snapshot
+    };
+    let (mut view, mut later) = (View::new(with_requests(100)), with_requests(150));
+    later.at = view.snapshot.at + Duration::from_secs(2);
+    view.update(Update::Snapshot(Box::new(later)));
+    let lines = screen(&mut view, 80, 24);
+    assert_eq!(
+        lines[3],
+        "kv-write: 25 req/s; 150 requests, 150 with 2xx, 1 repeat"
+    );
+    assert_eq!(
+        lines[5],
+        "kv-write serving        7      0    250      0 10.0.0.100:8080       n1 / n2"
+    );
+}
+
+#[test]
 fn everything_fits_a_small_terminal() {
     let lines = screen(&mut view(), 80, 24);
     let expected = [

@@ -523,6 +523,32 @@ mod tests {
     }
 
     #[test]
+    fn a_service_in_the_mode_http_has_its_requests_and_the_connections_of_its_clients() {
+        let mut snapshot = snapshot("UP", 0, 0);
+        let requests = Some(lb_api::RequestCounts {
+            total: 9,
+            ..Default::default()
+        });
+        let service = &mut Arc::make_mut(&mut snapshot.status).services[0];
+        let reads =
+            json!({ "route": "replicas", "state": "no-target", "targets": [], "since_ms": 0 });
+        (service.requests, service.reads) = (requests, serde_json::from_value(reads).unwrap());
+        let stats = Arc::make_mut(&mut snapshot.stats);
+        (stats.services[0].open, stats.targets[0].requests) = (Some(5), requests);
+        let state = PageStateBuilder::default().build(
+            Instant::now(),
+            &snapshot,
+            &History::default(),
+            false,
+        );
+        let facts = facts(&state.changes_since(None));
+        let fact = ["state", "reads", "requests"].map(|key| &facts["service/s"][key]);
+        assert_eq!(fact, ["no-reads", "replicas", "9 requests"]);
+        assert_eq!(facts["rates/s"]["open"], 5);
+        assert_eq!(facts["load/p/n1"]["open"], 2);
+    }
+
+    #[test]
     fn a_wildcard_is_one_service_with_the_load_of_all_its_listeners() {
         let mut snapshot = snapshot("UP", 0, 0);
         let services = &mut Arc::make_mut(&mut snapshot.status).services;
