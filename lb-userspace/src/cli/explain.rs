@@ -3,10 +3,9 @@
 
 use std::io::{self, Write};
 
-use lb_api::{
-    PoolStatus, RequestCounts, ServerStatus, ServiceStatus, Stats, Status, path, printable,
-};
+use lb_api::{PoolStatus, ServerStatus, ServiceStatus, Stats, Status, path, printable};
 
+use super::stats::requests_by_server;
 use super::status::{print_concern, server_address};
 use super::table::duration;
 use super::{Connection, Failure, client, completion, print_json};
@@ -50,13 +49,16 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
             true => client::fetch(&arguments.connection.socket, path::STATS)?,
             false => Stats::default(),
         };
+        let requests = requests_by_server(&stats);
         for (pool, server) in found {
             print(pool, server, service, out)?;
             let services = status.configured_services().filter(|it| {
                 it.pool == pool.name && service.is_none_or(|wanted| wanted.name == it.name)
             });
-            for service in services {
-                print_requests(service, server, &stats, out)?;
+            for ServiceStatus { name, .. } in services {
+                if let Some(requests) = requests.get(&(name.clone(), server.name.clone())) {
+                    writeln!(out, "  service {name}: {requests}")?;
+                }
             }
         }
     }
@@ -120,26 +122,6 @@ fn print_summary(
         }
     }
     Ok(())
-}
-
-/// Prints the requests that a server has got from all listeners of a service in the mode `http`.
-fn print_requests(
-    service: &ServiceStatus,
-    server: &ServerStatus,
-    stats: &Stats,
-    out: &mut dyn Write,
-) -> io::Result<()> {
-    if service.requests.is_none() {
-        return Ok(());
-    }
-    let targets = stats.targets.iter();
-    let targets = targets
-        .filter(|it| it.server == server.name && it.service.without_address() == service.name);
-    let mut sum = RequestCounts::default();
-    for requests in targets.filter_map(|target| target.requests) {
-        sum += requests;
-    }
-    writeln!(out, "  service {}: {sum}", service.name)
 }
 
 /// Prints the explanations of a server. With `service`, omits those about other services.

@@ -1,6 +1,6 @@
 //! `lb stats`: prints the counters of the data path.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
@@ -8,6 +8,7 @@ use lb_api::{
     ConnectionLogStats, RequestCounts, ServiceStats, Stats, Status, TableStats, TargetStats,
     UnconfirmedResets, VerdictStats, path, printable, rate, show_stat,
 };
+use lb_config::{ServerName, ServiceName};
 
 use super::color::Severity;
 use super::table::{Table, or_dash, per_second, quantity};
@@ -201,23 +202,34 @@ fn print_requests(stats: &Stats, rates: Option<&Rates<'_>>, out: &mut dyn Write)
     }
     let services = Table::new(stats.services.iter().filter(|it| it.requests.is_some()))
         .left("SERVICE", |service| service.service.to_string());
-    let targets = Table::new(stats.targets.iter().filter(|it| it.requests.is_some()))
-        .left("SERVICE", |target| target.service.to_string())
-        .left("SERVER", |target| target.server.to_string());
     let mut services = add_requests(services, |service| service.requests, true);
-    let mut targets = add_requests(targets, |target| target.requests, false);
     if let Some(rates) = rates {
         services = services.right("REQ/S", |current| {
             rates.service(current, |service| service.requests.map_or(0, |it| it.total))
-        });
-        targets = targets.right("REQ/S", |current| {
-            rates.target(current, |target| target.requests.map_or(0, |it| it.total))
         });
     }
     writeln!(out)?;
     services.print(out)?;
     writeln!(out)?;
-    targets.print(out)
+    let servers = Vec::from_iter(requests_by_server(stats));
+    let servers = Table::new(&servers)
+        .left("SERVICE", |((service, _), _)| service.to_string())
+        .left("SERVER", |((_, server), _)| server.to_string());
+    add_requests(servers, |&(_, requests)| Some(requests), false).print(out)
+}
+
+/// Returns the requests of each service to each server, with one entry for all listeners of a wildcard.
+pub(super) fn requests_by_server(
+    stats: &Stats,
+) -> BTreeMap<(ServiceName, ServerName), RequestCounts> {
+    let mut sums = BTreeMap::<_, RequestCounts>::new();
+    for target in &stats.targets {
+        if let Some(requests) = target.requests {
+            let key = (target.service.without_address(), target.server.clone());
+            *sums.entry(key).or_default() += requests;
+        }
+    }
+    sums
 }
 
 /// Adds a column for each count of requests. Only a service `has_waits`.
