@@ -3,8 +3,9 @@
 
 use std::io::{self, Write};
 
-use lb_api::{PoolStatus, ServerStatus, ServiceStatus, Status, path, printable};
+use lb_api::{PoolStatus, ServerStatus, ServiceStatus, Stats, Status, path, printable};
 
+use super::stats::requests_by_server;
 use super::status::{print_concern, server_address};
 use super::table::duration;
 use super::{Connection, Failure, client, completion, print_json};
@@ -44,8 +45,21 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
         if let Some(pool) = pool {
             print_summary(&status, pool, service, out)?;
         }
+        let stats: Stats = match status.services.iter().any(|it| it.requests.is_some()) {
+            true => client::fetch(&arguments.connection.socket, path::STATS)?,
+            false => Stats::default(),
+        };
+        let requests = requests_by_server(&stats);
         for (pool, server) in found {
             print(pool, server, service, out)?;
+            let services = status.configured_services().filter(|it| {
+                it.pool == pool.name && service.is_none_or(|wanted| wanted.name == it.name)
+            });
+            for ServiceStatus { name, .. } in services {
+                if let Some(requests) = requests.get(&(name.clone(), server.name.clone())) {
+                    writeln!(out, "  service {name}: {requests}")?;
+                }
+            }
         }
     }
     Ok(out.flush()?)
@@ -75,6 +89,8 @@ fn print_summary(
         route,
         state,
         since_ms,
+        reads,
+        requests,
         ..
     }) = service
     {
@@ -84,6 +100,13 @@ fn print_summary(
             "service {name}, route {route}: {state} for {}",
             duration(*since_ms)
         )?;
+        if let Some(reads) = reads {
+            let (route, state, since) = (reads.route, reads.state, duration(reads.since_ms));
+            writeln!(out, "  reads, route {route}: {state} for {since}")?;
+        }
+        if let Some(requests) = requests {
+            writeln!(out, "  {requests}")?;
+        }
     }
     let leader = match (&pool.leader, pool.has_roles) {
         (Some(leader), _) => format!("{leader} leads"),

@@ -1,13 +1,14 @@
 //! `lb stats`: prints the counters of the data path.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use lb_api::{
-    ConnectionLogStats, ServiceStats, Stats, Status, TableStats, TargetStats, UnconfirmedResets,
-    VerdictStats, path, printable, rate, show_stat,
+    ConnectionLogStats, RequestCounts, ServiceStats, Stats, Status, TableStats, TargetStats,
+    UnconfirmedResets, VerdictStats, path, printable, rate, show_stat,
 };
+use lb_config::{ServerName, ServiceName};
 
 use super::color::Severity;
 use super::table::{Table, or_dash, per_second, quantity};
@@ -120,6 +121,7 @@ fn print(
         writeln!(out)?;
         print_targets(targets, status, rates, out)?;
     }
+    print_requests(stats, rates, out)?;
     writeln!(out)?;
     print_verdicts(verdicts, rates, out)?;
     print_table_usage(table, out)?;
@@ -191,6 +193,64 @@ fn print_targets(
             .right("BYTES-OUT", |target| quantity(target.bytes_out)),
     };
     add_state_and_role(table, status).print(out)
+}
+
+/// Prints the requests of the services in the mode `http`, and those of their servers.
+fn print_requests(stats: &Stats, rates: Option<&Rates<'_>>, out: &mut dyn Write) -> io::Result<()> {
+    if stats.services.iter().all(|it| it.requests.is_none()) {
+        return Ok(());
+    }
+    let services = Table::new(stats.services.iter().filter(|it| it.requests.is_some()))
+        .left("SERVICE", |service| service.service.to_string());
+    let mut services = add_requests(services, |service| service.requests, true);
+    if let Some(rates) = rates {
+        services = services.right("REQ/S", |current| {
+            rates.service(current, |service| service.requests.map_or(0, |it| it.total))
+        });
+    }
+    writeln!(out)?;
+    services.print(out)?;
+    writeln!(out)?;
+    let servers = Vec::from_iter(requests_by_server(stats));
+    let servers = Table::new(&servers)
+        .left("SERVICE", |((service, _), _)| service.to_string())
+        .left("SERVER", |((_, server), _)| server.to_string());
+    add_requests(servers, |&(_, requests)| Some(requests), false).print(out)
+}
+
+/// Returns the requests of each service to each server, with one entry for all listeners of a wildcard.
+pub(super) fn requests_by_server(
+    stats: &Stats,
+) -> BTreeMap<(ServiceName, ServerName), RequestCounts> {
+    let mut sums = BTreeMap::<_, RequestCounts>::new();
+    for target in &stats.targets {
+        if let Some(requests) = target.requests {
+            let key = (target.service.without_address(), target.server.clone());
+            *sums.entry(key).or_default() += requests;
+        }
+    }
+    sums
+}
+
+/// Adds a column for each count of requests. Only a service `has_waits`.
+pub(super) fn add_requests<T>(
+    table: Table<'_, T>,
+    requests: fn(&T) -> Option<RequestCounts>,
+    has_waits: bool,
+) -> Table<'_, T> {
+    let counts = |row: &T| requests(row).unwrap_or_default();
+    let mut table = table.right("REQUESTS", |row| quantity(counts(row).total));
+    for (index, class) in RequestCounts::CLASSES.into_iter().enumerate() {
+        table = table.right(&class.to_uppercase(), |row| {
+            quantity(counts(row).answers()[index])
+        });
+    }
+    if has_waits {
+        table = table.right("WAITS", |row| quantity(counts(row).waits));
+    }
+    table
+        .right("REPEATS", |row| quantity(counts(row).repeats))
+        .right("ERRORS", |row| quantity(counts(row).errors))
 }
 
 /// Adds the columns about each target's server. A server that was removed has dashes.
