@@ -11,7 +11,7 @@ use crate::build::{BENCH_PACKAGES, Binaries, Profile};
 use crate::privileges::{Need, Privileges};
 use crate::step::exec;
 use crate::workspace::Workspace;
-use crate::{newer_debian, pool_clients, released, setup};
+use crate::{newer_debian, pool_clients, released, servers, setup};
 
 /// The options of the benchmark program. xtask includes that program's source file, so that it can
 /// reject invalid options before it builds anything.
@@ -50,6 +50,9 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     setup::install(purpose)?;
     if options.patroni.is_some() {
         install_packages(&PATRONI_PACKAGES)?;
+    }
+    if options.http.is_some() && options.benches().contains(&Bench::Failover) {
+        install_packages(&servers::missing_http_clients())?;
     }
     let out = workspace.output_directory("bench");
     // If root created the directory, the user could not download programs into it.

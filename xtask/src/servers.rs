@@ -63,6 +63,15 @@ const DATABASE_BENCHMARKS: [Requirement; 8] = [
     ("psql", "postgresql-client"),
     ("vip-manager", "vip-manager"),
 ];
+/// The clients of `bench failover --http`. Java needs its compiler to run a source file.
+const HTTP_CLIENTS: [Requirement; 3] = [
+    (
+        "/usr/lib/python3/dist-packages/requests",
+        "python3-requests",
+    ),
+    ("node", "nodejs"),
+    ("javac", "default-jdk-headless"),
+];
 /// The programs that move a VIP between balancers.
 const VIP_DAEMONS: [Requirement; 2] = [("keepalived", "keepalived"), ("bird", "bird2")];
 /// The package `patroni` is content with the library of any one store, such as `python3-pysyncobj`.
@@ -158,7 +167,13 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
             ("halog", "haproxy"),
             ("prometheus", "prometheus"),
         ],
-        Suite::Bench => [&DATABASE_BENCHMARKS[..], &BENCHMARK_PROGRAMS, &VIP_DAEMONS].concat(),
+        Suite::Bench => [
+            &DATABASE_BENCHMARKS[..],
+            &BENCHMARK_PROGRAMS,
+            &HTTP_CLIENTS,
+            &VIP_DAEMONS,
+        ]
+        .concat(),
         Suite::OldestKernel => vec![("xdpdump", "xdp-tools")],
     }
 }
@@ -171,6 +186,12 @@ fn missing(suite: Suite) -> Vec<&'static str> {
         missing.push(STREAM_MODULE);
     }
     missing.into_iter().map(|(_, package)| package).collect()
+}
+
+/// Returns the packages of the clients of `bench failover --http` that are missing.
+pub fn missing_http_clients() -> Vec<&'static str> {
+    let missing = HTTP_CLIENTS.iter().filter(|(name, _)| !is_installed(name));
+    missing.map(|&(_, package)| package).collect()
 }
 
 /// Returns true if a program, a file or a user exists; see [`Requirement`].

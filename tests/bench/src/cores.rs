@@ -45,6 +45,11 @@ impl Cores {
         })
     }
 
+    /// Runs `work`, and all threads and processes that it starts, on one other core, if any.
+    pub fn on_second<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        run_on(&self.pair().map_or(self.measured, |[_, other]| other), work)
+    }
+
     /// Runs `work`, and all threads and processes that it starts, on the other cores, if any.
     pub fn on_others<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         run_on(&self.others, work)

@@ -58,11 +58,19 @@ use std::error::Error;
 use std::fmt;
 
 use lb_lab::lab::Spec;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Describes a lab in which the cost of packets or connections is measured.
 pub(crate) fn benchmark_spec(nodes: usize) -> Spec {
     Spec::for_test(nodes)
         .without_connection_tracking("all hosts share the CPUs, so its cost would be measured, too")
+}
+
+/// Lets this process open as many files as its hard limit allows.
+pub(crate) fn raise_file_limit() -> rustix::io::Result<()> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let current = maximum;
+    setrlimit(Resource::Nofile, Rlimit { current, maximum })
 }
 
 /// The benchmark cannot run because the kernel lacks a feature.

@@ -36,6 +36,11 @@ fn name(bench: Bench, options: &Options) -> String {
     if bench == Bench::Failover && options.pools.is_some() {
         return failover::pools::NAME.to_owned();
     }
+    match bench {
+        Bench::E2e if options.http.is_some() => return e2e::http::NAME.to_owned(),
+        Bench::Failover if options.http.is_some() => return failover::http::NAME.to_owned(),
+        _ => {}
+    }
     let value = bench.to_possible_value().expect("no variant is hidden");
     value.get_name().to_owned()
 }
@@ -47,6 +52,7 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
             ([], None) if options.cases.is_empty() => micro::run(effort),
             (builds, katran) => realistic::run(effort, builds, katran, &options.cases),
         },
+        Bench::E2e if options.http.is_some() => e2e::http::run(effort, &options.builds),
         Bench::E2e => e2e::run(effort, &options.ways, &options.loads, &options.builds),
         Bench::Databases => databases::run(effort, &cli.out),
         Bench::Fleet => fleet::run(effort, &options.builds),
@@ -57,10 +63,11 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
         Bench::Cluster => cluster::run(effort),
         Bench::Stalls => stalls::run(effort),
         Bench::Replication => replication::run(effort),
-        Bench::Failover => match (&options.patroni, &options.pools) {
-            (Some(faults), _) => failover::patroni::run(effort, faults),
-            (_, Some(works)) => failover::pools::run(works, options, &cli.out),
-            (None, None) => failover::run(effort, &options.scenarios, &cli.out),
+        Bench::Failover => match (&options.patroni, &options.pools, &options.http) {
+            (Some(faults), ..) => failover::patroni::run(effort, faults),
+            (_, Some(works), _) => failover::pools::run(works, options, &cli.out),
+            (.., Some(scenarios)) => failover::http::run(effort, scenarios),
+            (None, None, None) => failover::run(effort, &options.scenarios, &cli.out),
         },
     }
 }
@@ -123,7 +130,9 @@ fn run(cli: &Cli) -> Result<()> {
         figures(&cli.out, bench, &bench_name, &rows)?;
         // A slow result is not an error, but a lost acknowledged write is.
         let lost_writes = |row: &&Row| {
-            row.name.ends_with(": lost") && row.max > 0.0 || failover::pools::shows_harm(row)
+            row.name.ends_with(": lost") && row.max > 0.0
+                || failover::pools::shows_harm(row)
+                || failover::http::shows_harm(row)
         };
         if let Some(Row {
             name, path, max, ..
@@ -204,7 +213,11 @@ impl Figure {
                 (subject, title, plot::Label::Name)
             }
             Bench::Micro => return None,
-            Bench::E2e => (name.clone(), format!("{name}, {unit}"), plot::Label::Path),
+            Bench::E2e => (
+                name.replace(',', ""),
+                format!("{name}, {unit}"),
+                plot::Label::Path,
+            ),
             Bench::Databases if !name.ends_with(databases::ADDED) => return None,
             Bench::Databases => {
                 let title = format!("{name}, in µs, and the ratio to HAProxy");

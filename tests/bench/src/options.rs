@@ -46,6 +46,10 @@ pub struct Options {
     /// through lb and through HAProxy. Default: all kinds of work.
     #[arg(long, value_name = "WORK", num_args = 0.., require_equals = true, value_delimiter = ',', conflicts_with_all = ["scenarios", "patroni"])]
     pub pools: Option<Vec<Work>>,
+    /// Only for e2e and failover: measure `mode = "http"` instead, beside HAProxy in the same mode.
+    /// The scenarios are those of failover. Default: all scenarios.
+    #[arg(long, value_name = "SCENARIO", num_args = 0.., require_equals = true, value_delimiter = ',', conflicts_with_all = ["ways", "loads", "scenarios", "patroni", "pools"])]
+    pub http: Option<Vec<HttpScenario>>,
     /// Only for --pools: instead, compare lb and HAProxy in these incidents of Patroni, with pools at
     /// 20 and at 500 requests a second. Default: all incidents.
     #[arg(long, value_name = "INCIDENT", num_args = 0.., require_equals = true, value_delimiter = ',', requires = "pools", conflicts_with = "quiet_time")]
@@ -79,6 +83,7 @@ impl Options {
     pub fn benches(&self) -> &[Bench] {
         match self.benches[..] {
             [] if self.patroni.is_some() || self.pools.is_some() => &[Bench::Failover],
+            [] if self.http.is_some() => &[Bench::E2e, Bench::Failover],
             [] => Bench::value_variants(),
             _ => &self.benches,
         }
@@ -179,6 +184,25 @@ pub enum Work {
     RedisSwitchover,
     /// Drain and restart each replica of Patroni, while the clients read.
     ReplicaRestart,
+}
+
+/// Planned work or a fault, while HTTP clients write and read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum HttpScenario {
+    /// Transfer the leadership to another node.
+    Transfer,
+    /// Stop each node (SIGTERM), and start it again.
+    RollingRestart,
+    /// Kill a follower (SIGKILL).
+    KillFollower,
+    /// Stop a follower (SIGSTOP). Its kernel still accepts connections.
+    StopFollower,
+    /// Kill the leader (SIGKILL).
+    KillLeader,
+    /// Change the service of lb, and reload.
+    Reload,
+    /// Restart lb as systemd does.
+    Restart,
 }
 
 /// A row of the scoreboard.

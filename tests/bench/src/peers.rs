@@ -28,6 +28,15 @@ use lb_lab::wait::wait_for;
 pub const PORT: u16 = 8080;
 /// Timeout for the start of a program.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The key of a service that selects a server with a Maglev table.
+pub(crate) const MAGLEV: &str = "algorithm = \"maglev\"";
+
+// Settings of HAProxy.
+const TCP: &str = "mode tcp";
+const HTTP: &str = "mode http";
+const REUSE: &str = "http-reuse always";
+const SPLICE: &str = "option splice-auto";
+const SPLICE_ALWAYS: &str = "option splice-request\n  option splice-response";
 
 /// A way from the client to the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,10 +65,18 @@ pub enum Way {
     HaproxyWithFirewall,
     /// nginx with the stream module.
     NginxStream,
+    /// `lb` with `mode = "http"`.
+    LbHttp,
+    /// The baseline for HTTP: HAProxy with mode http, which reuses its connections to the server.
+    HaproxyHttp,
+    /// A second copy of that baseline.
+    HaproxyHttpControl,
+    /// That baseline with splicing.
+    HaproxyHttpSplice,
 }
 
 impl Way {
-    /// All ways.
+    /// All ways at layer 4.
     pub const ALL: [Self; 16] = [
         Self::Direct,
         Self::Rewrite,
@@ -77,6 +94,14 @@ impl Way {
         Self::Haproxy,
         Self::HaproxyWithFirewall,
         Self::NginxStream,
+    ];
+
+    /// The ways that read HTTP.
+    pub const HTTP: [Self; 4] = [
+        Self::HaproxyHttp,
+        Self::HaproxyHttpControl,
+        Self::HaproxyHttpSplice,
+        Self::LbHttp,
     ];
 
     /// The ways that are always measured.
@@ -111,6 +136,10 @@ impl Way {
             Self::Nftables => "nftables DNAT+SNAT",
             Self::Haproxy => "HAProxy TCP",
             Self::NginxStream => "nginx stream",
+            Self::LbHttp => "lb http",
+            Self::HaproxyHttp => "HAProxy HTTP",
+            Self::HaproxyHttpControl => "HAProxy HTTP, control",
+            Self::HaproxyHttpSplice => "HAProxy HTTP, splicing",
         }
     }
 
@@ -118,7 +147,7 @@ impl Way {
     pub fn runs_lb(self) -> bool {
         matches!(
             self,
-            Self::Lb(_) | Self::LbWithFirewall | Self::LbConnect | Self::LbProxy
+            Self::Lb(_) | Self::LbWithFirewall | Self::LbConnect | Self::LbProxy | Self::LbHttp
         )
     }
 
@@ -127,7 +156,7 @@ impl Way {
         matches!(
             self,
             Self::LbProxy | Self::Haproxy | Self::HaproxyWithFirewall | Self::NginxStream
-        )
+        ) || Self::HTTP.contains(&self)
     }
 
     /// Returns the description of the lab.
@@ -182,18 +211,20 @@ impl Way {
             }
             Self::HaproxyWithFirewall => {
                 firewall::deny_by_default(lab.balancer())?;
-                haproxy(lab)?
+                haproxy(lab, &[TCP, SPLICE])?
             }
             Self::LbConnect => {
                 let cgroup = settings.cgroup.context("the clients have no cgroup")?;
                 lb(lab, self, settings, &format!("cgroup = \"{cgroup}\""))?
             }
-            Self::LbProxy => {
+            Self::LbProxy | Self::LbHttp => {
                 prepare_host_of_proxy(lab)?;
                 lb(lab, self, settings, "hook = \"none\"")?
             }
             Self::Nftables => nftables(lab)?,
-            Self::Haproxy => haproxy(lab)?,
+            Self::Haproxy => haproxy(lab, &[TCP, SPLICE])?,
+            Self::HaproxyHttp | Self::HaproxyHttpControl => haproxy(lab, &[HTTP, REUSE])?,
+            Self::HaproxyHttpSplice => haproxy(lab, &[HTTP, REUSE, SPLICE_ALWAYS])?,
             Self::NginxStream => nginx_stream(lab)?,
         })
     }
@@ -248,7 +279,11 @@ fn lb(lab: &Lab, way: Way, settings: LbSettings<'_>, top: &str) -> Result<Runnin
         top,
         way.client_target(),
         &servers,
-        "",
+        if way == Way::LbHttp {
+            "mode = \"http\""
+        } else {
+            MAGLEV
+        },
     )?;
     Ok(Running::Lb(Box::new(balancer)))
 }
@@ -274,7 +309,6 @@ check = {{ type = "tcp", interval = "2s", rise = 1, fall = 10 }}
 listen = "{listen}"
 pool = "bench"
 route = "any"
-algorithm = "maglev"
 {service}
 "#
     );
@@ -317,7 +351,8 @@ fn nftables(lab: &Lab) -> Result<Running> {
     Ok(Running::Nothing)
 }
 
-fn haproxy(lab: &Lab) -> Result<Running> {
+fn haproxy(lab: &Lab, settings: &[&str]) -> Result<Running> {
+    let settings = settings.join("\n  ");
     let (node, vip) = (address::node(1), address::VIP);
     prepare_host_of_proxy(lab)?;
     let text = format!(
@@ -325,8 +360,7 @@ fn haproxy(lab: &Lab) -> Result<Running> {
   maxconn 4000
   fd-hard-limit 20000
 defaults
-  mode tcp
-  option splice-auto
+  {settings}
   timeout connect 5s
   timeout client 60s
   timeout server 60s

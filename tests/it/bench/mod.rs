@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use lb_bench::options::{Build, Fault, Load, Scenario};
+use lb_bench::options::{Build, Fault, HttpScenario, Load, Scenario};
 use lb_bench::report::{Row, read, write};
 use lb_bench::{
     Effort, Unsupported, cluster, databases, e2e, failover, fleet, large, micro, pps, probes,
@@ -221,6 +221,77 @@ fn bench_failover_splits_an_outage_into_phases_and_loses_no_write() {
     for scenario in ["SIGKILL", "handover"] {
         let figure = figures.join(format!("failover-{scenario}-timeline.svg"));
         assert!(figure.is_file(), "{}", figure.display());
+    }
+}
+
+#[test]
+fn bench_failover_counts_the_failed_requests_of_http_clients() {
+    privileged!();
+    let requests = "/usr/lib/python3/dist-packages/requests/__init__.py";
+    if !has_requirements(&["haproxy", requests, "node", "javac"]) {
+        return;
+    }
+    let rows = failover::http::run(Effort::Smoke, &[]).expect("the benchmark runs");
+    let may_be_zero = |row: &Row| row.name.ends_with(" writes") || row.name.ends_with(" reads");
+    check_rows(failover::http::NAME, &rows, may_be_zero);
+    let median = |scenario: HttpScenario, what: &str, path: &str| {
+        let name = format!("{}: {what}", scenario.name());
+        let row = rows.iter().find(|row| row.name == name && row.path == path);
+        row.unwrap_or_else(|| panic!("no row {name} of {path} in {rows:#?}"))
+            .median
+    };
+    assert!(!rows.iter().any(failover::http::shows_harm), "{rows:#?}");
+    // HAProxy cannot wait for an election, so these rows show that failures are counted.
+    assert!(median(HttpScenario::KillLeader, "failed writes", "HAProxy") > 0.0);
+    assert!(median(HttpScenario::StopFollower, "longest read", "HAProxy") > 2000.0);
+    for path in ["lb", "HAProxy"] {
+        let share = median(
+            HttpScenario::KillFollower,
+            "reads of the returned node",
+            path,
+        );
+        assert!((50.0..150.0).contains(&share), "{path}: {share}");
+    }
+    for scenario in [
+        HttpScenario::Transfer,
+        HttpScenario::RollingRestart,
+        HttpScenario::Reload,
+        HttpScenario::Restart,
+    ] {
+        let failed = ["failed writes", "failed reads"].map(|what| median(scenario, what, "lb"));
+        assert_eq!(failed, [0.0; 2], "{scenario:?}");
+    }
+}
+
+#[test]
+fn bench_e2e_compares_the_mode_http_with_haproxy() {
+    privileged!();
+    if !has_requirements(&["haproxy"]) {
+        return;
+    }
+    let rows = e2e::http::run(Effort::Smoke, &[]).expect("the benchmark runs");
+    let row_keys = check_rows(e2e::http::NAME, &rows, |row| row.name == "errors");
+    for path in ["lb http", "HAProxy HTTP, control"] {
+        for (name, unit) in [
+            ("CPU, 1 connection", "us"),
+            ("CPU, 32 connections", "us"),
+            ("CPU, 1000 connections", "us"),
+            ("download", "Gbit/s"),
+            ("upload", "Gbit/s"),
+            ("short connections", "1/s"),
+        ] {
+            assert!(
+                row_keys.contains(&row_key(name, path, unit)),
+                "{name}, {path}"
+            );
+        }
+    }
+    for row in &rows {
+        if row.name == "errors" {
+            assert_eq!(row.max, 0.0, "{row:?}");
+        } else if row.path != "HAProxy HTTP" {
+            assert_eq!(row.ratio_to.as_deref(), Some("HAProxy HTTP"), "{row:?}");
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, socket_with};
 
-use super::server::{END_OF_LAST_REQUEST, END_OF_REQUEST, RESPONSE};
+use super::server::{END_OF_LAST_REQUEST, END_OF_REQUEST, READ_LENGTH, RESPONSE, head_length};
 
 /// The open requests fail if nothing arrives for this time. It allows for repeated SYNs.
 const TIMEOUT: Timespec = Timespec {
@@ -21,14 +21,42 @@ const TIMEOUT: Timespec = Timespec {
 };
 
 /// What a client sends.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Requests {
     /// Number of connections at a time.
     pub connections: usize,
-    /// Length of a request in bytes.
-    pub length: usize,
+    /// The bytes of each request.
+    pub request: Vec<u8>,
+    /// With HTTP, the length of the body of each response.
+    pub http_body: Option<usize>,
     /// If this is false, each request has a new connection, which the server closes.
     pub keep_alive: bool,
+}
+
+impl Requests {
+    /// Returns requests of `length` bytes for the server without HTTP.
+    pub fn plain(connections: usize, length: usize, keep_alive: bool) -> Self {
+        let mut request = vec![b'q'; length - 1];
+        request.push(match keep_alive {
+            true => END_OF_REQUEST,
+            false => END_OF_LAST_REQUEST,
+        });
+        Self {
+            connections,
+            request,
+            http_body: None,
+            keep_alive,
+        }
+    }
+
+    /// Returns the length of the response whose first segment is `start`.
+    fn response_length(&self, start: &[u8]) -> io::Result<usize> {
+        let Some(body) = self.http_body else {
+            return Ok(RESPONSE.len());
+        };
+        let head = head_length(start).filter(|_| start.starts_with(b"HTTP/1.1 200 "));
+        Ok(head.ok_or(ErrorKind::InvalidData)? + body)
+    }
 }
 
 /// The numbers of requests in a turn.
@@ -44,8 +72,8 @@ pub struct Counts {
 #[derive(Debug)]
 pub struct Client {
     server: SocketAddrV4,
-    request: Vec<u8>,
-    keep_alive: bool,
+    requests: Requests,
+    buffer: Vec<u8>,
     poller: OwnedFd,
     connections: Vec<Connection>,
 }
@@ -59,21 +87,18 @@ struct Connection {
     /// Bytes of the current request and its response.
     sent: usize,
     received: usize,
+    /// Length of the response, once it has begun.
+    expected: usize,
 }
 
 impl Client {
     /// Creates a client without connections.
     pub fn new(server: SocketAddrV4, requests: Requests) -> io::Result<Self> {
-        let mut request = vec![b'q'; requests.length - 1];
-        request.push(match requests.keep_alive {
-            true => END_OF_REQUEST,
-            false => END_OF_LAST_REQUEST,
-        });
         let connections = (0..requests.connections).map(|_| Connection::default());
         Ok(Self {
             server,
-            request,
-            keep_alive: requests.keep_alive,
+            requests,
+            buffer: vec![0; READ_LENGTH],
             poller: epoll::create(CreateFlags::CLOEXEC)?,
             connections: connections.collect(),
         })
@@ -122,7 +147,7 @@ impl Client {
             Ok(true) => counts.answered += 1,
             Err(_) => counts.failed += 1,
         }
-        if self.keep_alive && outcome.is_ok() {
+        if self.requests.keep_alive && outcome.is_ok() {
             (connection.is_busy, connection.sent, connection.received) = (false, 0, 0);
         } else {
             *connection = Connection::default();
@@ -140,21 +165,25 @@ impl Client {
             // The other end has closed an idle connection.
             return Err(ErrorKind::ConnectionAborted.into());
         }
-        if connection.sent == self.request.len() {
-            let Some(length) = unless_blocked(stream.read(&mut [0; RESPONSE.len()]))? else {
+        let request = &self.requests.request;
+        if connection.sent == request.len() {
+            let Some(length) = unless_blocked(stream.read(&mut self.buffer))? else {
                 return Ok(false);
             };
+            if connection.received == 0 {
+                connection.expected = self.requests.response_length(&self.buffer[..length])?;
+            }
             connection.received += length;
-            let has_response = connection.received == RESPONSE.len();
+            let has_response = connection.received == connection.expected;
             return match length {
                 0 if has_response => Ok(true),
                 0 => Err(ErrorKind::UnexpectedEof.into()),
-                _ => Ok(has_response && self.keep_alive),
+                _ => Ok(has_response && self.requests.keep_alive),
             };
         }
-        let rest = &self.request[connection.sent..];
+        let rest = &request[connection.sent..];
         connection.sent += unless_blocked(stream.write(rest))?.unwrap_or(0);
-        let wanted = match connection.sent == self.request.len() {
+        let wanted = match connection.sent == request.len() {
             true => EventFlags::IN,
             false => EventFlags::OUT,
         };
@@ -196,11 +225,7 @@ mod tests {
     fn client_and_listener(length: usize, keep_alive: bool) -> (Client, TcpListener) {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let requests = Requests {
-            connections: 3,
-            length,
-            keep_alive,
-        };
+        let requests = Requests::plain(3, length, keep_alive);
         let client = Client::new(SocketAddrV4::new(Ipv4Addr::LOCALHOST, port), requests);
         (client.unwrap(), listener)
     }
@@ -209,7 +234,7 @@ mod tests {
     fn each_connection_completes_a_request_in_the_shortest_turn() {
         for (length, keep_alive) in [(40, false), (40, true), (8 << 20, true)] {
             let (mut client, listener) = client_and_listener(length, keep_alive);
-            let _server = Server::with_listener(listener).unwrap();
+            let _server = Server::with_listener(listener, false).unwrap();
             for _ in 0..2 {
                 let counts = client.run(Duration::ZERO).unwrap();
                 assert_eq!((counts.answered, counts.failed), (3, 0));
@@ -222,6 +247,17 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn only_a_response_with_the_status_200_counts() {
+        let requests = Requests {
+            http_body: Some(7),
+            ..Requests::plain(1, 40, true)
+        };
+        let length = |start: &str| requests.response_length(start.as_bytes()).ok();
+        assert_eq!(length("HTTP/1.1 200 OK\r\n\r\nrr"), Some(19 + 7));
+        assert_eq!(length("HTTP/1.1 503 No\r\n\r\nrr"), None);
     }
 
     #[test]

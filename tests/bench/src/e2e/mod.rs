@@ -3,8 +3,10 @@
 //!
 //! All paths exist at the same time, each in its own lab, and take [`turns`]. Client, server and a
 //! proxy share one core, so the rate is limited by the total CPU time that a request needs.
+//! [`http`] does the same for proxies that read HTTP.
 
 mod client;
+pub mod http;
 mod path;
 pub(crate) mod server;
 
@@ -18,6 +20,7 @@ use lb_lab::wait::interrupted;
 
 use self::client::{Client, Requests};
 use self::path::{Choice, Path, Turn};
+use self::server::LARGE_BODY;
 use super::Effort;
 use super::cores::Cores;
 use super::options::{Build, Load};
@@ -26,26 +29,30 @@ use super::report::Row;
 use super::turns::{self, Limit};
 
 const BENCH: &str = "e2e";
-/// Length of a request of the bulk transfer, in bytes.
-const BULK_LENGTH: usize = 1 << 20;
+/// How long a turn starts requests.
+const TURN: Duration = Duration::from_millis(20);
 
 /// A value that is calculated from a turn: its name, its unit, and the calculation.
 type Metric = (&'static str, &'static str, fn(&Turn) -> f64);
+
+fn rate(turn: &Turn) -> f64 {
+    f64::from(turn.counts.answered) / turn.time.as_secs_f64()
+}
+
+fn gigabits(turn: &Turn) -> f64 {
+    rate(turn) * LARGE_BODY as f64 * 8e-9
+}
 
 impl Load {
     fn requests(self) -> Requests {
         let (connections, length, keep_alive) = match self {
             Self::Connections | Self::ProgramTime => (64, 40, false),
             Self::Requests => (64, 40, true),
-            Self::Bulk => (1, BULK_LENGTH, true),
+            Self::Bulk => (1, LARGE_BODY, true),
             Self::ConnectionLatency => (1, 40, false),
             Self::RequestLatency => (1, 40, true),
         };
-        Requests {
-            connections,
-            length,
-            keep_alive,
-        }
+        Requests::plain(connections, length, keep_alive)
     }
 
     /// Returns the weight by which the loads share the time of the benchmark.
@@ -58,17 +65,11 @@ impl Load {
     }
 
     fn metrics(self) -> &'static [Metric] {
-        fn rate(turn: &Turn) -> f64 {
-            f64::from(turn.counts.answered) / turn.time.as_secs_f64()
-        }
         fn cpu(turn: &Turn) -> f64 {
             turn.cpu_time.as_secs_f64() * 1e6 / f64::from(turn.counts.answered)
         }
         fn program(turn: &Turn) -> f64 {
             turn.program_time.as_secs_f64() * 1e6
-        }
-        fn gigabits(turn: &Turn) -> f64 {
-            rate(turn) * BULK_LENGTH as f64 * 8e-9
         }
         fn latency(turn: &Turn) -> f64 {
             1e6 / rate(turn)
@@ -109,15 +110,7 @@ pub fn run(effort: Effort, words: &[String], loads: &[Load], builds: &[Build]) -
     let has_cgroup = |choice: &Choice<'_>| choice.way == Way::LbConnect;
     let cgroups = choices.iter().any(has_cgroup).then(ThreadCgroup::new);
     let cgroups = cgroups.transpose()?;
-    // The path that is created first gains up to 2 %, so that one is not measured.
-    let _spare = Path::start(
-        Choice {
-            way: Way::Rewrite,
-            build: None,
-        },
-        None,
-        &cores,
-    )?;
+    let _spare = Path::start_spare(&cores)?;
     let mut paths = Vec::new();
     for (index, choice) in choices.iter().enumerate() {
         let cgroups = cgroups.as_ref().filter(|_| has_cgroup(choice));
@@ -146,20 +139,37 @@ pub fn run(effort: Effort, words: &[String], loads: &[Load], builds: &[Build]) -
         let turns = cores.on_measured(|| {
             turns::measure(measured.len(), Limit { rounds, time }, |index| {
                 let (path, client, errors) = &mut clients[index];
-                let turn = path.turn(client);
+                let turn = path.turn(client, TURN);
                 let turn = turn.with_context(|| format!("{}, {load:?}", measured[index].name()))?;
                 **errors += turn.counts.failed;
                 Ok(turn)
             })
         })?;
+        let baseline = (BENCH, Way::Rewrite);
         for metric in load.metrics() {
-            rows.extend(rows_of_metric(metric, &measured, &turns));
+            rows.extend(rows_of_metric(baseline, metric, &measured, &turns));
         }
     }
-    rows.extend(choices.iter().zip(errors).map(|(choice, errors)| {
-        Row::new(BENCH, "errors", &choice.name(), "count", &[errors.into()])
-    }));
+    rows.extend(rows_of_errors(BENCH, &choices, &errors));
     Ok(rows)
+}
+
+fn rows_of_errors(bench: &str, choices: &[Choice<'_>], errors: &[u32]) -> Vec<Row> {
+    let row = |(choice, &errors): (&Choice<'_>, &u32)| {
+        Row::new(bench, "errors", &choice.name(), "count", &[errors.into()])
+    };
+    choices.iter().zip(errors).map(row).collect()
+}
+
+/// Returns a path for each way, and for a way with `lb` also one for each of `builds`.
+fn with_builds(ways: impl IntoIterator<Item = Way>, builds: &[Build]) -> Vec<Choice<'_>> {
+    let mut choices = Vec::new();
+    for way in ways {
+        choices.push(Choice { way, build: None });
+        let builds = builds.iter().filter(|_| way.runs_lb()).map(Some);
+        choices.extend(builds.map(|build| Choice { way, build }));
+    }
+    choices
 }
 
 fn select_paths<'a>(
@@ -181,12 +191,7 @@ fn select_paths<'a>(
         [] => effort == Effort::Smoke || Way::DEFAULT.contains(way),
         _ => words.iter().any(|word| way.name().contains(word)),
     };
-    let mut choices = Vec::new();
-    for way in Way::ALL.into_iter().filter(is_chosen) {
-        choices.push(Choice { way, build: None });
-        let builds = builds.iter().filter(|_| way.runs_lb()).map(Some);
-        choices.extend(builds.map(|build| Choice { way, build }));
-    }
+    let choices = with_builds(Way::ALL.into_iter().filter(is_chosen), builds);
     ensure!(
         builds.is_empty() || choices.iter().any(|choice| choice.build.is_some()),
         "--compare needs a path with lb; add: --way 'lb tc'"
@@ -196,7 +201,12 @@ fn select_paths<'a>(
 
 /// Returns a row for each path with its ratio to the baseline, and then a row for each other build
 /// with its ratio to this build.
-fn rows_of_metric(metric: &Metric, choices: &[Choice<'_>], turns: &[Vec<Turn>]) -> Vec<Row> {
+fn rows_of_metric(
+    (bench, baseline): (&str, Way),
+    metric: &Metric,
+    choices: &[Choice<'_>],
+    turns: &[Vec<Turn>],
+) -> Vec<Row> {
     let (name, unit, value) = *metric;
     let values_of = |choice: Choice<'_>| -> Vec<f64> {
         let paths = choices.iter().zip(turns);
@@ -205,13 +215,13 @@ fn rows_of_metric(metric: &Metric, choices: &[Choice<'_>], turns: &[Vec<Turn>]) 
     };
     let row = |name: &str, choice: &Choice<'_>, way: Way| {
         let (values, reference) = (values_of(*choice), Choice { way, build: None });
-        let row = Row::new(BENCH, name, &choice.name(), unit, &values);
+        let row = Row::new(bench, name, &choice.name(), unit, &values);
         match *choice == reference {
             true => row,
             false => row.compare_in_turns(&values, &values_of(reference), way.name()),
         }
     };
-    let to_baseline = choices.iter().map(|choice| row(name, choice, Way::Rewrite));
+    let to_baseline = choices.iter().map(|choice| row(name, choice, baseline));
     let other_builds = choices.iter().filter(|choice| choice.build.is_some());
     let name = format!("{name} of other builds");
     let to_this_build = other_builds.map(|choice| row(&name, choice, choice.way));

@@ -18,8 +18,6 @@ use crate::peers::{LbSettings, Running, START_TIMEOUT, Way};
 
 /// The start of a turn is not measured, because the caches have the data of the previous path.
 const WARM_UP: Duration = Duration::from_millis(2);
-/// How long a turn starts requests.
-const TURN: Duration = Duration::from_millis(20);
 
 /// What a path consists of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +44,8 @@ pub struct Turn {
     pub time: Duration,
     /// CPU time of the client, the server and a proxy, including the kernel.
     pub cpu_time: Duration,
+    /// The part of `cpu_time` that the process of a proxy has used.
+    pub proxy_time: Duration,
     /// Time of the programs at TC for one request. It is 0 unless the kernel collects statistics.
     pub program_time: Duration,
 }
@@ -54,7 +54,7 @@ pub struct Turn {
 #[derive(Debug)]
 pub struct Path {
     pub target: SocketAddrV4,
-    clocks: Vec<ClockId>,
+    proxy_clock: Option<ClockId>,
     _balancer: Running,
     _server: Server,
     lab: Lab,
@@ -65,6 +65,7 @@ impl Path {
     /// Creates the lab, and waits until the client can connect. The client runs in `cgroup`.
     pub fn start(choice: Choice<'_>, cgroup: Option<ThreadCgroup>, cores: &Cores) -> Result<Self> {
         let way = choice.way;
+        let is_http = Way::HTTP.contains(&way);
         let lab = Lab::new(&way.spec())?;
         // Do not inherit the host's congestion control. With BBR, which some hosts use, the rates
         // would depend on its pacing.
@@ -78,23 +79,24 @@ impl Path {
         let _ = lab
             .switch()
             .set_sysctl("bridge/bridge-nf-call-iptables", "0");
-        let server = cores.on_measured(|| Ok(Server::start(lab.node(1))?))?;
+        let server = cores.on_measured(|| Ok(Server::start(lab.node(1), is_http)?))?;
         let settings = LbSettings {
             program: choice.build.map(|build| build.program.as_path()),
             cgroup: cgroup.as_ref().map(ThreadCgroup::path),
         };
-        let mut clocks = vec![ClockId::CLOCK_PROCESS_CPUTIME_ID];
+        let mut proxy_clock = None;
         let balancer = match way.is_proxy() {
+            true if is_http => cores.on_second(|| way.start(&lab, settings))?,
             true => cores.on_measured(|| way.start(&lab, settings))?,
             // An agent works by the clock, so it would take its time from the turns of any path.
             false => cores.on_others(|| way.start(&lab, settings))?,
         };
         if let Some(pid) = balancer.pid().filter(|_| way.is_proxy()) {
-            clocks.push(clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?);
+            proxy_clock = Some(clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?);
         }
         let path = Self {
             target: way.client_target(),
-            clocks,
+            proxy_clock,
             _balancer: balancer,
             _server: server,
             lab,
@@ -106,28 +108,32 @@ impl Path {
         Ok(path)
     }
 
-    /// Lets `client` send for one turn.
-    pub fn turn(&self, client: &mut Client) -> Result<Turn> {
+    /// Creates a path that is not measured, because the path that is created first gains up to 2 %.
+    pub fn start_spare(cores: &Cores) -> Result<Self> {
+        let (way, build) = (Way::Rewrite, None);
+        Self::start(Choice { way, build }, None, cores)
+    }
+
+    /// Lets `client` start requests for `duration`.
+    pub fn turn(&self, client: &mut Client, duration: Duration) -> Result<Turn> {
         let program_time =
             || -> Duration { self.programs().iter().map(ProgramInfo::run_time).sum() };
         let program_start = program_time();
-        let (warm_up, mut counts, time, cpu_time) = self.as_client(|| {
+        let (warm_up, mut counts, time, [own_time, proxy_time]) = self.as_client(|| {
             let warm_up = client.run(WARM_UP)?;
-            let (cpu_start, start) = (self.cpu_time()?, Instant::now());
-            let counts = client.run(TURN)?;
-            anyhow::Ok((
-                warm_up,
-                counts,
-                start.elapsed(),
-                self.cpu_time()? - cpu_start,
-            ))
+            let (cpu_start, start) = (self.cpu_times()?, Instant::now());
+            let counts = client.run(duration)?;
+            let (time, cpu_end) = (start.elapsed(), self.cpu_times()?);
+            let cpu_times = [0, 1].map(|index| cpu_end[index] - cpu_start[index]);
+            anyhow::Ok((warm_up, counts, time, cpu_times))
         })?;
         ensure!(counts.answered > 0, "all {} requests failed", counts.failed);
         counts.failed += warm_up.failed;
         Ok(Turn {
             counts,
             time,
-            cpu_time,
+            cpu_time: own_time + proxy_time,
+            proxy_time,
             program_time: (program_time() - program_start) / (warm_up.answered + counts.answered),
         })
     }
@@ -146,11 +152,10 @@ impl Path {
         }
     }
 
-    fn cpu_time(&self) -> Result<Duration> {
-        let times = self
-            .clocks
-            .iter()
-            .map(|clock| clock.now().map(Duration::from));
-        Ok(times.sum::<Result<_, _>>()?)
+    /// Returns the CPU time of this process, and that of the proxy.
+    fn cpu_times(&self) -> Result<[Duration; 2]> {
+        let own = ClockId::CLOCK_PROCESS_CPUTIME_ID.now()?;
+        let proxy = self.proxy_clock.map(ClockId::now).transpose()?;
+        Ok([own.into(), proxy.map_or(Duration::ZERO, Duration::from)])
     }
 }

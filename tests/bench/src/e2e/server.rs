@@ -6,12 +6,14 @@ use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::sync::LazyLock;
 use std::thread::{self, JoinHandle};
 
 use lb_lab::lab::Namespace;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::io::Errno;
+use rustix::net::sockopt::set_tcp_nodelay;
 use rustix::net::{SocketFlags, accept_with, listen};
 
 use crate::peers::PORT;
@@ -22,6 +24,12 @@ pub const END_OF_REQUEST: u8 = b'\n';
 pub const END_OF_LAST_REQUEST: u8 = b'.';
 /// Each response fits into one segment.
 pub const RESPONSE: [u8; 100] = [b'r'; 100];
+/// The length of the body of a small HTTP response.
+pub const SMALL_BODY: usize = RESPONSE.len();
+/// The length of a bulk request, of the body of each `POST`, and of that for `GET /large`.
+pub const LARGE_BODY: usize = 1 << 20;
+/// The size of the buffers for reading.
+pub const READ_LENGTH: usize = 1 << 17;
 
 /// A running server. Dropping it ends its thread.
 #[derive(Debug)]
@@ -32,16 +40,19 @@ pub struct Server {
 
 impl Server {
     /// Starts a server on [`PORT`] of `host`.
-    pub fn start(host: &Namespace) -> io::Result<Self> {
-        Self::with_listener(host.enter(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)))?)
+    pub fn start(host: &Namespace, is_http: bool) -> io::Result<Self> {
+        let listener = host.enter(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)))?;
+        Self::with_listener(listener, is_http)
     }
 
-    pub(super) fn with_listener(listener: TcpListener) -> io::Result<Self> {
+    pub(super) fn with_listener(listener: TcpListener, is_http: bool) -> io::Result<Self> {
         listen(&listener, 4096)?;
+        // The connections inherit this. The end of a large body must not wait for an ACK.
+        set_tcp_nodelay(&listener, is_http)?;
         listener.set_nonblocking(true)?;
         let (stop, stopped) = UnixStream::pair()?;
         let thread = thread::spawn(move || {
-            if let Err(error) = serve(&listener, &stopped) {
+            if let Err(error) = serve(&listener, &stopped, is_http) {
                 eprintln!("the server has failed: {error}");
             }
         });
@@ -60,12 +71,17 @@ impl Drop for Server {
     }
 }
 
-fn serve(listener: &TcpListener, stopped: &UnixStream) -> io::Result<()> {
+fn serve(listener: &TcpListener, stopped: &UnixStream, is_http: bool) -> io::Result<()> {
     let poller = epoll::create(CreateFlags::CLOEXEC)?;
     let (listener_key, stop_key) = (watch(&poller, listener)?, watch(&poller, stopped)?);
     let mut streams = HashMap::new();
     let mut events = Vec::with_capacity(256);
-    let mut buffer = vec![0; 1 << 17];
+    let mut buffer = vec![0; READ_LENGTH];
+    let mut advance = |(stream, unread): &mut (TcpStream, usize)| match is_http {
+        true => answer_http(stream, unread, &mut buffer)
+            .unwrap_or_else(|error| error.kind() == ErrorKind::WouldBlock),
+        false => answer(stream, &mut buffer),
+    };
     loop {
         match epoll::wait(&poller, spare_capacity(&mut events), None) {
             Ok(_) | Err(Errno::INTR) => {}
@@ -77,14 +93,14 @@ fn serve(listener: &TcpListener, stopped: &UnixStream) -> io::Result<()> {
             } else if key == listener_key {
                 let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
                 while let Ok(socket) = accept_with(listener, flags) {
-                    let stream = TcpStream::from(socket);
-                    if answer(&stream, &mut buffer) {
-                        streams.insert(watch(&poller, &stream)?, stream);
+                    let mut connection = (TcpStream::from(socket), 0);
+                    if advance(&mut connection) {
+                        streams.insert(watch(&poller, &connection.0)?, connection);
                     }
                 }
             } else if streams
-                .get(&key)
-                .is_some_and(|stream| !answer(stream, &mut buffer))
+                .get_mut(&key)
+                .is_some_and(|connection| !advance(connection))
             {
                 streams.remove(&key);
             }
@@ -109,4 +125,44 @@ fn answer(mut stream: &TcpStream, buffer: &mut [u8]) -> bool {
         Ok(None) => false,
         Err(error) => error.kind() == ErrorKind::WouldBlock,
     }
+}
+
+/// Does the same for HTTP. `unread` is the number of bytes that the current request still has.
+fn answer_http(mut stream: &TcpStream, unread: &mut usize, buffer: &mut [u8]) -> io::Result<bool> {
+    static RESPONSES: LazyLock<[String; 2]> = LazyLock::new(|| {
+        let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length:";
+        [SMALL_BODY, LARGE_BODY]
+            .map(|length| format!("{head} {length}\r\n\r\n{}", "r".repeat(length)))
+    });
+    let length = stream.read(buffer)?;
+    let data = &buffer[..length];
+    if data.is_empty() {
+        return Ok(false);
+    }
+    if *unread == 0 {
+        let body = if data.starts_with(b"POST") {
+            LARGE_BODY
+        } else {
+            0
+        };
+        *unread = head_length(data).ok_or(ErrorKind::InvalidData)? + body;
+    }
+    *unread = unread.checked_sub(length).ok_or(ErrorKind::InvalidData)?;
+    let [small, large] = &*RESPONSES;
+    if data.starts_with(b"GET /large") {
+        // This load has one connection, so no other request waits meanwhile.
+        stream.set_nonblocking(false)?;
+        stream.write_all(large.as_bytes())?;
+        stream.set_nonblocking(true)?;
+    } else if *unread == 0 {
+        stream.write_all(small.as_bytes())?;
+    }
+    Ok(true)
+}
+
+/// Returns the length of the HTTP head at the start of `data`. Each proxy sends a head at once.
+pub fn head_length(data: &[u8]) -> Option<usize> {
+    let end = b"\r\n\r\n";
+    let position = data.windows(end.len()).position(|bytes| bytes == end)?;
+    Some(position + end.len())
 }

@@ -10,11 +10,13 @@
 //! - [`breakdown`], [`table`], [`timeline`], [`picture`]: create the results, rows and figures.
 //! - [`patroni`]: the failover of PostgreSQL, with its own cluster and rivals.
 //! - [`pools`]: real connection pools during planned work.
+//! - [`http`]: real HTTP clients, through the mode `http`.
 
 pub mod breakdown;
 pub mod compared_balancer;
 pub mod decision;
 pub mod event_log;
+pub mod http;
 pub mod idle;
 pub mod node_watcher;
 pub mod patroni;

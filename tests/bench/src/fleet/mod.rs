@@ -15,7 +15,6 @@ use lb_lab::balancer::Balancer;
 use lb_lab::lab::address::{BALANCERS_MAX, Host};
 use lb_lab::lab::{Lab, NIC, Process, address};
 use lb_lab::wait::{interrupted, pause};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use self::idle::Program;
 use self::servers::{FIRST_PORT, NODES, Servers};
@@ -45,9 +44,7 @@ pub fn run(effort: Effort, builds: &[Build]) -> Result<Vec<Row>> {
         Effort::Quick => (1000, 3),
         Effort::Smoke => (10, 1),
     };
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let current = maximum;
-    setrlimit(Resource::Nofile, Rlimit { current, maximum })?;
+    crate::raise_file_limit()?;
     let spec = crate::benchmark_spec(NODES.len()).balancers(FIXED_HOSTS + builds.len());
     let lab = Lab::new(&spec.without_peer_program())?;
     let servers = Servers::start(&lab, clusters)?;

@@ -13,7 +13,7 @@ use lb_lab::lab::{Lab, NIC, Namespace};
 use serde_json::Value;
 
 use super::program::{Mode, Program, server, source};
-use crate::peers::{PORT, Way, add_addresses, start_lb};
+use crate::peers::{MAGLEV, PORT, Way, add_addresses, start_lb};
 
 /// The configuration of an agent.
 #[derive(Debug, Clone, Copy)]
@@ -61,7 +61,8 @@ snat = {{ addresses = {sources:?} }}"#
         Mode::Ipip => r#"mode = "ipip""#,
         Mode::Dsr => r#"mode = "dsr""#,
     };
-    start_lb(&lab, binary, &top, way.client_target(), &servers, service)?.kill()?;
+    let service = format!("{MAGLEV}\n{service}");
+    start_lb(&lab, binary, &top, way.client_target(), &servers, &service)?.kill()?;
     let nic = describe_nic(lab.balancer())?;
     let id = nic["xdp"]["prog"]["id"].as_u64();
     let info = loaded_programs()
