@@ -1,7 +1,7 @@
 //! What the client gets: the answer of a server as it arrives, or an answer of `lb` itself.
 
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
@@ -140,7 +140,7 @@ pub(crate) struct Answer {
     /// The first bytes.
     pub(crate) buffered: Bytes,
     /// The trailers, if the whole body is buffered.
-    trailers: Option<HeaderMap>,
+    trailers: Option<Box<HeaderMap>>,
     /// The rest, and the connection on which it arrives.
     rest: Option<(Incoming, Box<Upstream>)>,
     /// The request runs until its answer is dropped.
@@ -175,7 +175,7 @@ impl Answer {
         let Some((body, upstream)) = &mut self.rest else {
             return Poll::Ready(None);
         };
-        let frame = match Pin::new(&mut *body).poll_frame(context) {
+        let frame = match Pin::new(&mut *body).poll_frame(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(frame) => frame,
             Poll::Pending => {
                 upstream.drive(context);
@@ -203,7 +203,7 @@ impl Answer {
                 .map(Frame::into_data)
             {
                 Some(Ok(data)) => self.buffered = [&self.buffered[..], &data].concat().into(),
-                Some(Err(frame)) => self.trailers = frame.into_trailers().ok(),
+                Some(Err(frame)) => self.trailers = frame.into_trailers().ok().map(Box::new),
                 None => {}
             }
         }
@@ -223,7 +223,7 @@ impl Body for Answer {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.buffered)))));
         }
         match self.trailers.take() {
-            Some(trailers) => Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
+            Some(trailers) => Poll::Ready(Some(Ok(Frame::trailers(*trailers)))),
             None => self.poll_rest(context),
         }
     }

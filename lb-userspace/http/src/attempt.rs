@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use http::request::Parts;
@@ -16,6 +16,7 @@ use lb_common::wire::proxy_header::Header;
 use lb_engine::ClientFailure;
 use lb_engine::retry::CONNECT_TIMEOUT;
 use tokio::sync::Notify;
+use tokio::task::unconstrained;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
@@ -54,7 +55,7 @@ pub(crate) struct Message {
 pub(crate) enum Outcome {
     Answered(Response<Answer>),
     /// With the complete answer, if there is one.
-    Failed(Failure, Option<Response<Answer>>),
+    Failed(Failure, Option<Box<Response<Answer>>>),
 }
 
 /// What the request as a whole allows.
@@ -208,11 +209,17 @@ impl Message {
         upstream: &mut Upstream,
         terms: Terms<'_>,
     ) -> Result<Response<Incoming>, Failure> {
-        let mut response = pin!(upstream.sender.send_request(self.to_request()));
+        let mut response = pin!(unconstrained(
+            upstream.sender.send_request(self.to_request())
+        ));
         let mut deadline = None;
         poll_fn(|context| {
             upstream.drive(context);
-            match response.as_mut().poll(context) {
+            // Only `drive` completes it, so a waker would just cause a needless turn.
+            match response
+                .as_mut()
+                .poll(&mut Context::from_waker(Waker::noop()))
+            {
                 Poll::Ready(response) => return Poll::Ready(response.map_err(|_| Failure::Closed)),
                 // hyper only rejects a request that it has not taken when the connection is dropped.
                 Poll::Pending if upstream.has_ended() && !upstream.has_sent => {
@@ -268,9 +275,9 @@ impl Message {
             Ok(Err(_)) => Outcome::Failed(Failure::Closed, None),
             _ if !response.body().is_complete() => Outcome::Answered(response),
             _ if repeat::says_not_leader(&response.body().buffered) => {
-                Outcome::Failed(Failure::Refused, Some(response))
+                Outcome::Failed(Failure::Refused, Some(Box::new(response)))
             }
-            _ => Outcome::Failed(failure, Some(response)),
+            _ => Outcome::Failed(failure, Some(Box::new(response))),
         }
     }
 

@@ -257,8 +257,11 @@ impl Connection<'_> {
                     return Poll::Ready(None);
                 }
                 let idle_timeout = session.settings.borrow().idle_timeout;
-                let is_waiting =
-                    session.phase.get() == Phase::Forwarding && session.source.get().is_none();
+                // The queue and `answer_timeout` end these requests with an answer.
+                let has_answer_timeout = session.settings.borrow().answer_timeout.is_some()
+                    && !session.is_uploading.get();
+                let is_waiting = session.phase.get() == Phase::Forwarding
+                    && (session.source.get().is_none() || has_answer_timeout);
                 if now - last_active >= idle_timeout && !is_waiting {
                     return Poll::Ready(Some(End::Reset));
                 }

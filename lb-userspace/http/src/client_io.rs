@@ -17,6 +17,9 @@ use crate::session::Session;
 /// The most that hyper reads ahead from a socket, or holds for it.
 pub(crate) const BUFFER_MAX: usize = 128 << 10;
 
+/// The largest message whose parts are copied into one buffer.
+const JOINED_MAX: usize = 1000;
+
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
@@ -41,7 +44,14 @@ pub(crate) fn poll_send(
     context: &mut Context<'_>,
     slices: &[IoSlice<'_>],
 ) -> Poll<io::Result<usize>> {
+    // Copying a small message costs less than the kernel's handling of its parts.
+    let mut joined = Vec::new();
+    if slices.len() > 1 && slices.iter().map(|it| it.len()).sum::<usize>() <= JOINED_MAX {
+        joined.reserve_exact(JOINED_MAX);
+        slices.iter().for_each(|it| joined.extend_from_slice(it));
+    }
     let send = || match slices {
+        _ if !joined.is_empty() => rustix::net::send(stream, &joined, SendFlags::NOSIGNAL),
         [bytes] => rustix::net::send(stream, bytes, SendFlags::NOSIGNAL),
         _ => rustix::net::sendmsg(
             stream,

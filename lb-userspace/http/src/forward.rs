@@ -120,7 +120,7 @@ struct Search<'a> {
     was_closed: bool,
     /// The target of the last attempt, and the time of the first failure.
     failed: Option<(TargetId, Instant)>,
-    last_answer: Option<Response<Answer>>,
+    last_answer: Option<Box<Response<Answer>>>,
 }
 
 impl<'a> Search<'a> {
@@ -155,7 +155,7 @@ impl<'a> Search<'a> {
                         return self
                             .last_answer
                             .take()
-                            .unwrap_or_else(|| error.to_response());
+                            .map_or_else(|| error.to_response(), |it| *it);
                     }
                 },
             };
@@ -190,7 +190,7 @@ impl<'a> Search<'a> {
                 } else {
                     OwnError::NO_ANSWER
                 };
-                return answer.unwrap_or_else(|| error.to_response());
+                return answer.map_or_else(|| error.to_response(), |it| *it);
             }
             is_repeat = failure != Failure::Unsent;
             self.last_answer = answer.or(self.last_answer.take());

@@ -11,7 +11,7 @@ use std::{io, thread};
 
 use slab::Slab;
 use tokio::sync::mpsc;
-use tokio::task::{LocalSet, spawn_local};
+use tokio::task::spawn_local;
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -59,12 +59,23 @@ pub(crate) struct Thread {
 
 impl Thread {
     pub(crate) fn start(shared: Arc<Shared>) -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
+        let (result, started) = std::sync::mpsc::channel();
         let (commands, receiver) = mpsc::unbounded_channel();
         let thread = thread::Builder::new().name("http".to_owned());
-        thread.spawn(move || LocalSet::new().block_on(&runtime, run(shared, receiver)))?;
+        thread.spawn(move || {
+            // A `LocalSet` would wake its own thread with a system call in each turn.
+            let mut builder = tokio::runtime::Builder::new_current_thread();
+            match builder.enable_all().build_local(Default::default()) {
+                Ok(runtime) => {
+                    drop(result);
+                    runtime.block_on(run(shared, receiver));
+                }
+                Err(error) => drop(result.send(error)),
+            }
+        })?;
+        if let Ok(error) = started.recv() {
+            return Err(error);
+        }
         Ok(Self {
             commands,
             connections: Arc::default(),

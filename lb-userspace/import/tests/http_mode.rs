@@ -270,10 +270,6 @@ fn the_longest_timeout_of_the_servers_limits_the_answer() {
             seconds.map(Duration::from_secs),
             "{text}"
         );
-        assert!(
-            Some(service.idle_timeout) > service.answer_timeout,
-            "{text}"
-        );
         assert_eq!(!warnings.is_empty(), has_warning, "{text}");
     }
 }

@@ -198,6 +198,8 @@ pub struct Pause {
     pub until: Instant,
     /// When connections that are still open are reset, or `None` if they may continue.
     pub reset_at: Option<Instant>,
+    /// True for a pause of `lb handover`, after which the same leader gets the writes.
+    pub is_handover: bool,
 }
 
 impl Pause {

@@ -125,6 +125,8 @@ fn report_other_protocol(fields: &Fields<'_>, parsed: &ParsedPool) {
         return;
     };
     let name = &pool.name;
-    let reason = format!("mode: the servers of pool \"{name}\" {why}; remove mode = \"http\"");
+    let reason = format!(
+        "mode: the servers of pool \"{name}\" {why}; remove mode = \"http\", or name their port for plain HTTP in server_port"
+    );
     fields.report(&mode.span(), reason);
 }

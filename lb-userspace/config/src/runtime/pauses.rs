@@ -44,6 +44,7 @@ impl StoredPause {
         let drain = Pause::drain_time(service.drain_timeout, timeout);
         let after_drain = timeout - drain.min(self.drain_ms.map_or(drain, Duration::from_millis));
         Pause {
+            is_handover: self.handover.is_some(),
             until: clock.now + remaining,
             reset_at: self
                 .drain
@@ -202,7 +203,7 @@ impl Pauses {
 pub fn find_listeners(config: &Config, name: &ServiceName) -> Result<Vec<ServiceName>, String> {
     let name = &name.without_address();
     let first = config.services.get(name).ok_or_else(|| {
-        let names: Vec<&str> = config.services.keys().map(ServiceName::as_str).collect();
+        let names = Vec::from_iter(config.configured_services().map(|it| it.name.as_str()));
         format!("there is no service {name}; known: {}", names.join(", "))
     })?;
     let is_listener = |service: &&Service| {

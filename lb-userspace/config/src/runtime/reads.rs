@@ -56,7 +56,12 @@ impl Config {
             matches!(it.route, Route::Leader | Route::LeaderFirst) && !it.name.is_for_reads()
         };
         let paused = self.services.values().filter(|it| writes(it));
-        let paused = paused.filter_map(|it| Some((it.pool.clone(), it.pause?)));
+        let paused = paused.filter_map(|it| {
+            Some((
+                it.pool.clone(),
+                it.pause.filter(|pause| !pause.is_handover)?,
+            ))
+        });
         let pauses: BTreeMap<_, _> = paused.collect();
         for service in self.services.values_mut() {
             if service.mode == Mode::Http && writes(service) {
@@ -136,10 +141,16 @@ mod tests {
     #[test]
     fn the_pause_of_a_write_service_holds_http_writes_but_no_reads() {
         let mut config = parse(&[("api", "10.0.0.9:80", SPREAD), ("write", "10.0.0.9:81", "")]);
-        let (until, reset_at) = (Instant::now(), None);
-        config.services.get_mut("write").unwrap().pause = Some(Pause { until, reset_at });
-        let config = config.expand_reads();
-        assert!(config.services["api"].pause.is_some());
-        assert!(config.services["api@reads"].pause.is_none());
+        for is_handover in [false, true] {
+            let (until, reset_at) = (Instant::now(), None);
+            config.services.get_mut("write").unwrap().pause = Some(Pause {
+                until,
+                reset_at,
+                is_handover,
+            });
+            let config = config.clone().expand_reads();
+            assert_eq!(config.services["api"].pause.is_none(), is_handover);
+            assert!(config.services["api@reads"].pause.is_none());
+        }
     }
 }

@@ -188,8 +188,6 @@ pub(super) fn select(
         notes.warn_minor(frontend.line, "timeout server", reason);
     }
     service.keys.answer_timeout = longest;
-    // A connection is also idle while its server works, and the client must get the status 504 first.
-    let after_answer = longest.map(|timeout| timeout.saturating_add(Duration::from_secs(1)));
     let idle = backends.iter().map(|it| frontend.idle_timeout(it, notes));
-    service.keys.idle_timeout = idle.chain(after_answer).max();
+    service.keys.idle_timeout = idle.max();
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use lb_api::{AgentEvent, EventKind, RebalanceRequest, RebalanceResponse, RebalancedServer, count};
 use lb_common::tables::target::TargetId;
-use lb_config::find_listeners;
 use lb_engine::agent::rebalance_plan::RebalanceStep;
 use lb_kernel::quiet::QuietOrders;
 use tokio::time::{Instant, sleep};
@@ -70,9 +69,7 @@ impl MainLoop {
         let open = (self.paths.reader).open_connections(last.copied().unwrap_or(TargetId::NONE));
         let open =
             open.map_err(|error| QueryError::Failed(format!("cannot read the counters: {error}")))?;
-        // The error for an unknown name must list the services of the file, and no internal ones.
-        let steps = find_listeners(&self.engine.file(), &request.service)
-            .and_then(|_| agent.plan_rebalance(std::time::Instant::now(), &request.service, &open));
+        let steps = agent.plan_rebalance(std::time::Instant::now(), &request.service, &open);
         let steps = steps.map_err(|why| QueryError::Invalid(format!("lb: {why}")))?;
         let closing = steps
             .iter()

@@ -1,5 +1,8 @@
 //! Limits, drains, pauses, reloads and the end of the agent.
 
+use std::io::ErrorKind;
+use std::time::Duration;
+
 use rustix::process::Signal;
 
 use super::*;
@@ -123,6 +126,44 @@ fn an_idle_client_and_a_stalled_answer_expire() {
     agent.lb(&["reload"]);
     expect_end(&connect(agent.address()));
     expect_reset(&stalled);
+}
+
+#[test]
+fn a_slow_answer_gets_its_own_timeout() {
+    let keys = format!("{TO_LEADER}idle_timeout = '1s'\nanswer_timeout = '3s'");
+    let (servers, agent) = cluster::<1>(&keys);
+    let client = ask(&agent, GET);
+    let _unanswered = receive(&servers);
+    expect_status(&client, 504);
+}
+
+#[test]
+fn neither_a_slow_reader_nor_an_upload_that_waits_fills_the_memory() {
+    /// Far more than the kernel holds for the sockets.
+    const LENGTH: usize = 1 << 28;
+    let expect_blocked = |mut stream: &TcpStream| {
+        stream
+            .set_write_timeout(Some(Duration::from_millis(500)))
+            .unwrap();
+        let mut parts = (0..LENGTH >> 16).map(|_| stream.write_all(&[0; 1 << 16]));
+        assert_eq!(
+            parts.find_map(Result::err).unwrap().kind(),
+            ErrorKind::WouldBlock
+        );
+    };
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    let _reader = ask(&agent, GET);
+    let (_, server, _) = receive(&servers);
+    send(
+        &server,
+        &format!("HTTP/1.1 200 OK\r\ncontent-length: {LENGTH}\r\n\r\n"),
+    );
+    expect_blocked(&server);
+    agent.lb(&["pause", "s", "--timeout", "5m"]);
+    expect_blocked(&ask(
+        &agent,
+        &format!("PUT / HTTP/1.1\r\ncontent-length: {LENGTH}\r\n\r\n"),
+    ));
 }
 
 #[test]

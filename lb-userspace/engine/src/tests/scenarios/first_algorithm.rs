@@ -128,6 +128,7 @@ fn without_failback_the_current_server_stays_after_a_pause() {
     }
     let mut paused = config.clone();
     paused.services.get_mut("read").unwrap().pause = Some(lb_config::Pause {
+        is_handover: false,
         until: test_agent.now + DRAIN,
         reset_at: None,
     });

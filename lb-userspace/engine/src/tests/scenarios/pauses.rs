@@ -10,6 +10,7 @@ const PAUSE: Duration = Duration::from_secs(3);
 fn paused(now: Instant, reset_after: Option<Duration>) -> Config {
     let mut config = write_and_read();
     config.services.get_mut("write").unwrap().pause = Some(Pause {
+        is_handover: false,
         until: now + PAUSE,
         reset_at: reset_after.map(|time| now + time),
     });
@@ -251,6 +252,7 @@ fn writers_of_a_former_address_end_with_a_drain_of_the_leader_or_with_its_lead()
         for reset_after in [None, Some(PAUSE)] {
             let (mut test_agent, mut moved, [writers, _]) = move_services(is_restart);
             moved.services.get_mut("write").unwrap().pause = Some(Pause {
+                is_handover: false,
                 until: test_agent.now + PAUSE,
                 reset_at: reset_after.map(|time| test_agent.now + time),
             });

@@ -96,6 +96,7 @@ fn without_a_setting_readers_get_no_deadline_until_a_command_sets_one() {
     assert!(is_moving(&test) && test.agent.draining(test.now).is_empty());
     let mut config = (*test.agent.config).clone();
     config.services.get_mut("read").unwrap().pause = Some(lb_config::Pause {
+        is_handover: false,
         until: test.now + DRAIN,
         reset_at: Some(test.now + SECOND),
     });
