@@ -15,7 +15,7 @@ const LINES_MAX: usize = 800;
 
 /// Files that may contain the keyword `unsafe`: those that access packets, maps, kernel helpers and
 /// raw system calls.
-const UNSAFE_ALLOWED: [&str; 15] = [
+const UNSAFE_ALLOWED: [&str; 16] = [
     "lb-ebpf/",
     "lb-common/src/base/atomic.rs",
     "lb-common/src/tables/flow_buckets.rs",
@@ -26,6 +26,7 @@ const UNSAFE_ALLOWED: [&str; 15] = [
     "lb-common/src/tables/socket_cells.rs",
     "lb-userspace/checks/",
     "lb-userspace/host/",
+    "lb-userspace/http/src/accept.rs",
     "lb-userspace/kernel/",
     "lb-userspace/proxy/src/socket_queues.rs",
     "tests/lab/src/balancer/unit/mod.rs",

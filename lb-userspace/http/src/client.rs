@@ -7,9 +7,9 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use hyper::server::conn::http1;
@@ -19,6 +19,7 @@ use lb_common::tables::verdict::Reason;
 use lb_common::wire::proxy_header::{self, ParseError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::TcpStream;
+use tokio::task::unconstrained;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
 use crate::answer::OwnError;
@@ -97,14 +98,15 @@ pub(crate) async fn serve(session: &Rc<Session>, client: Client) -> io::Result<(
 
 impl Connection<'_> {
     async fn run(&mut self) -> End {
-        let session = self.session;
+        let (session, is_new) = (self.session, !self.is_counted);
         let _place = match unless_ordered(session, self.admit()).await {
             Ok(Ok(place)) => place,
             Ok(Err(end)) | Err(end) => return end,
         };
-        let mut has_unparsed_bytes = !self.pending.is_empty();
+        // The request of a new connection usually follows at once.
+        let mut expects_bytes = is_new || !self.pending.is_empty();
         loop {
-            if !std::mem::take(&mut has_unparsed_bytes)
+            if !std::mem::take(&mut expects_bytes)
                 && let Ok(Some(end)) | Err(end) = unless_ordered(session, self.park()).await
             {
                 return end;
@@ -207,7 +209,7 @@ impl Connection<'_> {
             session,
             is_new: true,
         };
-        let service = service_fn(|request| Box::pin(forward::serve(session, request)));
+        let service = service_fn(|request| forward::serve(session, request));
         let mut builder = http1::Builder::new();
         builder
             .half_close(true)
@@ -219,8 +221,12 @@ impl Connection<'_> {
         let (mut fin, mut has_fin) = (pin!(socket.ready(Interest::PRIORITY)), false);
         let mut tick = pin!(sleep(PARK_TIME));
         let (mut last_started, mut last_active) = (first, Instant::now());
+        let mut is_new = true;
         let end = poll_fn(|context| {
-            if !has_fin && fin.as_mut().poll(context).is_ready() {
+            // Both futures keep the waker, and looking at their state costs less than polling them.
+            let is_first = std::mem::take(&mut is_new);
+            let may_have_fin = || is_first || socket.try_io(Interest::PRIORITY, || Ok(())).is_ok();
+            if !has_fin && may_have_fin() && poll_now(fin.as_mut(), context) {
                 has_fin = true;
                 if has_given_up(session, socket) {
                     return Poll::Ready(Some(End::Reset));
@@ -237,7 +243,7 @@ impl Connection<'_> {
             if is_pausing() {
                 return Poll::Ready(None);
             }
-            if let Poll::Ready(result) = hyper.poll_without_shutdown(context) {
+            if let Poll::Ready(result) = Pin::new(&mut hyper).poll(context) {
                 return Poll::Ready(Some(end_after(session, result)));
             }
             if session.phase.get() == Phase::Answering
@@ -246,7 +252,8 @@ impl Connection<'_> {
             {
                 return Poll::Ready(Some(End::Reset));
             }
-            while tick.as_mut().poll(context).is_ready() {
+            let may_tick = is_first || tick.is_elapsed();
+            while may_tick && poll_now(tick.as_mut(), context) {
                 let now = Instant::now();
                 if session.has_moved_bytes.take() {
                     last_active = now;
@@ -355,6 +362,11 @@ async fn unless_ordered<T>(session: &Session, work: impl Future<Output = T>) -> 
         },
     )
     .await
+}
+
+/// Returns true if `future` is ready, even if the task has used up its turn. Otherwise, it keeps the waker.
+fn poll_now(future: Pin<&mut impl Future>, context: &mut Context<'_>) -> bool {
+    pin!(unconstrained(future)).poll(context).is_ready()
 }
 
 /// Returns true if the FIN or RST that has just arrived means that the client reads no answer.

@@ -1,12 +1,13 @@
 //! The mode `http`: reads the requests of a connection, and selects a server for each one.
 //!
-//! The proxy accepts the connections, and lends its selection, queue and limits through [`Balancer`]. It
+//! The proxy opens the listeners, and lends its selection, queue and limits through [`Balancer`]. It
 //! takes a connection back after an upgrade, and for the next agent.
 //!
-//! `worker` is a thread. Each of its tasks runs one `client`, whose parts share a `session`. `forward`
+//! `worker` is a thread, and the first one runs `accept`. Each of its tasks runs one `client`, whose parts share a `session`. `forward`
 //! finds a server for a request, and asks `repeat` after each failure. `attempt` sends it, with its
 //! `upload`, over a connection of `upstream`, and `answer` is what the client gets.
 
+mod accept;
 mod answer;
 mod attempt;
 mod balancer;
@@ -31,6 +32,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+pub use accept::Listener;
 pub use balancer::{Addresses, Balancer, Choice, Client, Lease, NoServer, OpenRequest, Tunnel};
 pub use counters::RequestCounters;
 use lb_api::RequestCounts;
@@ -52,14 +54,14 @@ struct Shared {
     copied_bytes: AtomicUsize,
     /// Wakes a client that waits because of a limit of connections.
     room: Notify,
+    /// Started for the first such service.
+    threads: OnceLock<Vec<Thread>>,
 }
 
 /// Controls the threads for the services in the mode `http`.
 pub struct HttpProxy {
     shared: Arc<Shared>,
     services: Mutex<Arc<Services>>,
-    /// Started for the first such service.
-    threads: OnceLock<Vec<Thread>>,
 }
 
 impl HttpProxy {
@@ -70,9 +72,9 @@ impl HttpProxy {
                 balancer: Box::new(balancer),
                 copied_bytes: AtomicUsize::new(0),
                 room: Notify::new(),
+                threads: OnceLock::new(),
             }),
             services: Mutex::default(),
-            threads: OnceLock::new(),
         }
     }
 
@@ -83,18 +85,18 @@ impl HttpProxy {
     pub fn prepare(&self, config: &Config, threads: usize) -> io::Result<()> {
         if !self.is_started() && config.services.values().any(|it| it.mode == Mode::Http) {
             let started = (0..threads).map(|_| Thread::start(Arc::clone(&self.shared)));
-            let _ = self.threads.set(started.collect::<io::Result<_>>()?);
+            let _ = self.shared.threads.set(started.collect::<io::Result<_>>()?);
         }
         Ok(())
     }
 
     /// Returns true if a configuration has had a service in this mode.
     pub fn is_started(&self) -> bool {
-        self.threads.get().is_some()
+        self.shared.threads.get().is_some()
     }
 
     fn threads(&self) -> &[Thread] {
-        self.threads.get().map_or(&[], Vec::as_slice)
+        self.shared.threads.get().map_or(&[], Vec::as_slice)
     }
 
     /// Applies a configuration to the next requests. The connections of other services are closed after
@@ -108,11 +110,16 @@ impl HttpProxy {
         }
     }
 
-    /// Gives a connection to the thread with the fewest connections.
-    pub fn serve(&self, client: Client) {
-        if let Some(thread) = self.threads().iter().min_by_key(|it| it.connections()) {
-            thread.serve(client);
+    /// Accepts from exactly these listeners.
+    pub fn listen(&self, listeners: Vec<Listener>) {
+        if let Some(first) = self.threads().first() {
+            first.listen(listeners);
         }
+    }
+
+    /// Serves a connection that the proxy has accepted or inherited.
+    pub fn serve(&self, client: Client) {
+        self.shared.distribute(client);
     }
 
     /// Makes all running requests look at their [`Lease`].
@@ -224,6 +231,9 @@ impl HttpProxy {
 
     /// Ends the running requests and the threads. Returns the connections that are between two requests.
     pub fn stop(&self) -> Vec<Client> {
+        // The first thread must not give a connection to one that has ended.
+        self.listen(Vec::new());
+        self.visit(|_| Vec::<()>::new());
         let stopping: Vec<_> = self.threads().iter().map(Thread::stop).collect();
         stopping.into_iter().flatten().collect()
     }
@@ -235,6 +245,14 @@ impl HttpProxy {
 }
 
 impl Shared {
+    /// Gives a connection to the thread with the fewest connections.
+    fn distribute(&self, client: Client) {
+        let threads = self.threads.get().into_iter().flatten();
+        if let Some(thread) = threads.min_by_key(|it| it.connections()) {
+            thread.serve(client);
+        }
+    }
+
     /// Reserves memory for the copy of a body. Returns false if all copies together would be too large.
     fn reserve(&self, bytes: usize) -> bool {
         let add = |total: usize| Some(total + bytes).filter(|&sum| sum <= upload::ALL_COPIES_MAX);

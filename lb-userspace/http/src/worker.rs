@@ -11,14 +11,14 @@ use std::{io, thread};
 
 use slab::Slab;
 use tokio::sync::mpsc;
-use tokio::task::spawn_local;
+use tokio::task::{JoinSet, spawn_local};
 use tokio::time::sleep;
 use tracing::debug;
 
 use crate::session::{Order, Phase, Session};
 use crate::settings::Services;
 use crate::upstream::Upstreams;
-use crate::{Client, Shared, client};
+use crate::{Client, Listener, Shared, accept, client};
 
 /// Time between two searches for idle connections to servers.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,6 +37,7 @@ pub(crate) enum Stage {
 }
 
 enum Command {
+    Listen(Vec<Listener>),
     Serve(Client, Place),
     Run(Box<dyn FnOnce(&Worker) + Send>),
     Stop(std::sync::mpsc::Sender<Client>),
@@ -86,6 +87,10 @@ impl Thread {
         self.connections.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn listen(&self, listeners: Vec<Listener>) {
+        let _ = self.commands.send(Command::Listen(listeners));
+    }
+
     pub(crate) fn serve(&self, client: Client) {
         self.connections.fetch_add(1, Ordering::Relaxed);
         let _ = self
@@ -127,8 +132,15 @@ async fn run(shared: Arc<Shared>, mut commands: mpsc::UnboundedReceiver<Command>
         stage: Cell::new(Stage::Serving),
         kept: RefCell::default(),
     });
+    let mut acceptors = JoinSet::new();
     while let Some(command) = commands.recv().await {
         match command {
+            Command::Listen(listeners) => {
+                acceptors.shutdown().await;
+                for listener in listeners {
+                    acceptors.spawn_local(accept::run(Rc::clone(&worker), listener));
+                }
+            }
             Command::Serve(client, place) => {
                 drop(spawn_local(Rc::clone(&worker).serve(client, place)))
             }

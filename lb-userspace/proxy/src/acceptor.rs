@@ -122,6 +122,36 @@ impl Acceptor {
     }
 }
 
+/// Returns a listener from which the first thread for HTTP accepts.
+pub(super) fn for_http(
+    shared: &Arc<Shared>,
+    key: Listening,
+    socket: Arc<TcpListener>,
+) -> lb_http::Listener {
+    let _ = set_options(&socket);
+    let (shared, listener) = (Arc::clone(shared), Arc::clone(&socket));
+    let accept = move || {
+        let (socket, address) = accept(&listener)?;
+        let Some(client) = identify(&shared, key, socket, address) else {
+            return Ok(None);
+        };
+        if shared.connection_count() >= shared.connections_max {
+            client.reject(&shared);
+        } else if shared.is_http(&client) {
+            return Ok(Some(shared.to_http(client, Vec::new())));
+        } else {
+            // A reload has just changed the mode.
+            shared.mailboxes[0].connections().fetch_add(1, Relaxed);
+            shared.mailboxes[0].send(Command::Serve(client));
+        }
+        Ok(None)
+    };
+    lb_http::Listener {
+        socket,
+        accept: Arc::new(accept),
+    }
+}
+
 /// If the proxy has used its share of the file descriptors, the connection is rejected.
 fn distribute(client: Client, event_loop: &mut EventLoop) {
     let shared = &event_loop.context.shared;
@@ -129,7 +159,7 @@ fn distribute(client: Client, event_loop: &mut EventLoop) {
         return client.reject(shared);
     }
     if shared.is_http(&client) {
-        return shared.serve_http(client, Vec::new());
+        return shared.http.serve(shared.to_http(client, Vec::new()));
     }
     // Of equal ones, this is the first: the own thread.
     let mailboxes = shared.mailboxes.iter().enumerate();

@@ -100,16 +100,16 @@ impl Shared {
         self.http.has_service(client.request.listen)
     }
 
-    /// Gives a connection to the threads for HTTP, with the bytes that were already read.
-    fn serve_http(&self, client: Client, pending: Vec<u8>) {
-        self.http.serve(lb_http::Client {
+    /// Returns a connection for the threads for HTTP, with the bytes that were already read.
+    fn to_http(&self, client: Client, pending: Vec<u8>) -> lb_http::Client {
+        lb_http::Client {
             vip: self.settings().vip_of(&client),
             socket: client.socket,
             addresses: client.request.into(),
             pending,
             needs_header: client.needs_header,
             is_counted: client.is_counted,
-        });
+        }
     }
 
     fn settings(&self) -> Arc<Settings> {
@@ -374,7 +374,13 @@ impl Proxy {
         let all = services
             .chain(local)
             .map(|(key, listener)| (key, Arc::clone(listener)));
-        let all: BTreeMap<_, _> = all.collect();
+        let mut all: BTreeMap<_, _> = all.collect();
+        let settings = self.shared.settings();
+        let of_http = all.extract_if(.., |key, _| {
+            matches!(*key, Listening::Service(bound) if self.shared.http.has_service(settings.listener_for(bound, bound)))
+        });
+        let of_http = of_http.map(|(key, socket)| acceptor::for_http(&self.shared, key, socket));
+        self.shared.http.listen(of_http.collect());
         let mut workers = self.workers.iter().cycle();
         for connection in self.inherited.drain(..) {
             // One thread gets all waiting clients, so that they keep their order.

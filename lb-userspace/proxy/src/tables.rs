@@ -4,12 +4,13 @@
 //! all. They only count the connections of services in the mode `proxy`.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use lb_common::policy::choose::free_target;
 use lb_common::tables::flow::TargetVersion;
 use lb_common::tables::limit::SourceState;

@@ -202,7 +202,7 @@ fn resume(connection: KeptConnection, event_loop: &mut EventLoop) {
             if parts.server.is_none() && shared.is_http(&parts.client) =>
         {
             let pending = std::mem::take(&mut parts.streams[End::Client].pending);
-            shared.serve_http(parts.client, pending);
+            shared.http.serve(shared.to_http(parts.client, pending));
         }
         Ok(connection) => {
             event_loop
