@@ -52,6 +52,10 @@ pub(crate) struct Message {
 }
 
 /// How an attempt has ended.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the large variant is the usual one"
+)]
 pub(crate) enum Outcome {
     Answered(Response<Answer>),
     /// With the complete answer, if there is one.

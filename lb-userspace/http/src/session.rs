@@ -15,6 +15,9 @@ use crate::upstream::{Upstream, Upstreams};
 use crate::worker::Worker;
 use crate::{Addresses, Lease, OpenRequest, Record};
 
+/// The connection to a server that has answered with the status 101, and its place at that server.
+type Upgraded = (Box<Upstream>, Box<dyn Lease>);
+
 /// What a connection does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -64,7 +67,7 @@ pub(crate) struct Session {
     /// The connections that no other client may use.
     pub(crate) own_upstreams: Upstreams,
     /// The server's side, after the status 101.
-    pub(crate) upgraded: RefCell<Option<(Box<Upstream>, Box<dyn Lease>)>>,
+    pub(crate) upgraded: RefCell<Option<Upgraded>>,
 }
 
 impl Session {

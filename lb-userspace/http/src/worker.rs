@@ -224,7 +224,9 @@ impl Worker {
 
     pub(crate) fn enter(&self, stage: Stage) {
         self.stage.set(stage);
-        self.map_sessions(|session| Some(session.waker.wake_by_ref()));
+        for (_, session) in self.sessions.borrow().iter() {
+            session.waker.wake_by_ref();
+        }
     }
 
     /// Keeps a connection for the next agent.
