@@ -40,7 +40,7 @@ pub(super) fn can_share_pool(writes: &Pool, reads: &Pool) -> bool {
 }
 
 /// Returns true if the check is that of a database, for which `lb` rejects this mode.
-pub(super) fn checks_database(pool: &Pool) -> bool {
+fn checks_database(pool: &Pool) -> bool {
     let (CheckRequest::Health(health) | CheckRequest::Role { health, .. }) = &pool.check.request;
     pool.check.system().is_some() || health.protocol().is_some()
 }
@@ -145,7 +145,7 @@ fn find_follower_test(reads: &Pool, leader_path: &str) -> Option<Followers> {
 }
 
 /// Returns true if one of the sections has an `option forwardfor` that `forwarded_for` can replace.
-pub(super) fn needs_forwarded_for(sections: &[&Proxy]) -> bool {
+fn needs_forwarded_for(sections: &[&Proxy]) -> bool {
     let mut lines = sections.iter().flat_map(|section| &section.forwarded_for);
     lines.any(has_usual_header)
 }
@@ -156,7 +156,7 @@ fn has_usual_header(line: &Line) -> bool {
 }
 
 /// Converts each `option forwardfor` of the sections, or reports it. The mode must already be set.
-pub(super) fn set_forwarded_for(sections: &[&Proxy], service: &mut Service, notes: &mut Notes) {
+fn set_forwarded_for(sections: &[&Proxy], service: &mut Service, notes: &mut Notes) {
     for line in sections.iter().flat_map(|section| &section.forwarded_for) {
         if !service.is_http() || !has_usual_header(line) {
             line.report_omitted(&DIRECTIVES.haproxy_sections, notes);
@@ -171,13 +171,52 @@ pub(super) fn set_forwarded_for(sections: &[&Proxy], service: &mut Service, note
     }
 }
 
-/// Sets the mode and its timeouts, for a service with these `backends`.
-pub(super) fn select(
-    frontend: &Proxy,
+/// What can select the mode `http`.
+#[derive(Clone, Copy)]
+pub(super) struct Choice {
+    /// True if rules select between two backends by the method.
+    pub(super) has_reads: bool,
+    /// True with `--improve`.
+    pub(super) improves: bool,
+}
+
+/// Selects the mode `http` if the sections need it, and sets the keys that depend on this choice.
+pub(super) fn set_mode(
+    (frontend, bind): (&Proxy, &Line),
     backends: &[&Proxy],
+    pool: &Pool,
+    choice: Choice,
     service: &mut Service,
     notes: &mut Notes,
 ) {
+    let all = [backends, &[frontend]].concat();
+    let gains_header = choice.improves
+        && needs_forwarded_for(&all)
+        && is_plain_http(bind, backends)
+        && !checks_database(pool);
+    if choice.has_reads || gains_header {
+        select(frontend, backends, service, notes);
+        service.keys.reads = pool.reads;
+        let reason = "mode = \"http\", which selects a server for each request. Unlike HAProxy, it \
+                      repeats failed reads, and writes that a follower has refused";
+        notes.info(service.line, "forwarding", reason);
+    } else {
+        if let Some(mode) = frontend
+            .http_mode
+            .as_ref()
+            .or(backends[0].http_mode.as_ref())
+        {
+            let reason = "`lb` forwards connections, not requests: all requests of a connection go to \
+                          one server, and without a server, clients get a RST instead of a page";
+            mode.warn_minor(reason, notes);
+        }
+        service.keys.idle_timeout = Some(frontend.idle_timeout(backends[0], notes));
+    }
+    set_forwarded_for(&all, service, notes);
+}
+
+/// Sets the mode and its timeouts, for a service with these `backends`.
+fn select(frontend: &Proxy, backends: &[&Proxy], service: &mut Service, notes: &mut Notes) {
     service.keys.mode = Some(Mode::Http);
     let timeouts = backends.iter().map(|backend| backend.answer_timeout());
     let timeouts = Vec::from_iter(timeouts);

@@ -527,7 +527,19 @@ impl Builder<'_> {
         let max_connections = limits.filter_map(|limit| self.own_limit(limit)).min();
         let has_limit = max_connections.or(self.source.max_connections).is_some();
 
-        self.set_mode(&mut service, (frontend, line), sections, pool);
+        let backends = Vec::from_iter(sections.indexes().map(|index| &self.proxies[index]));
+        let choice = http_mode::Choice {
+            has_reads: sections.reads.is_some(),
+            improves: self.options.improve,
+        };
+        http_mode::set_mode(
+            (frontend, line),
+            &backends,
+            pool,
+            choice,
+            &mut service,
+            &mut self.source.notes,
+        );
         let reads = sections.reads.map(|index| &self.proxies[index]);
         let notes = &mut self.source.notes;
         for line in frontend
@@ -581,42 +593,6 @@ impl Builder<'_> {
         }
         resets::set_resets(sections, pool, &mut service, &mut self.source.notes);
         self.source.services.push(service);
-    }
-
-    /// Selects the mode `http` if the sections need it, and sets the keys that depend on this choice.
-    fn set_mode(
-        &mut self,
-        service: &mut Service,
-        (frontend, bind): (&Proxy, &Line),
-        sections: Backend,
-        pool: &Pool,
-    ) {
-        let backends = Vec::from_iter(sections.indexes().map(|index| &self.proxies[index]));
-        let all = [&backends[..], &[frontend]].concat();
-        let notes = &mut self.source.notes;
-        let gains_header = self.options.improve
-            && http_mode::needs_forwarded_for(&all)
-            && http_mode::is_plain_http(bind, &backends)
-            && !http_mode::checks_database(pool);
-        if sections.reads.is_some() || gains_header {
-            http_mode::select(frontend, &backends, service, notes);
-            service.keys.reads = pool.reads;
-            let reason = "mode = \"http\", which selects a server for each request. Unlike HAProxy, it \
-                          repeats failed reads, and writes that a follower has refused";
-            notes.info(service.line, "forwarding", reason);
-        } else {
-            if let Some(mode) = frontend
-                .http_mode
-                .as_ref()
-                .or(backends[0].http_mode.as_ref())
-            {
-                let reason = "`lb` forwards connections, not requests: all requests of a connection go \
-                              to one server, and without a server, clients get a RST instead of a page";
-                mode.warn_minor(reason, notes);
-            }
-            service.keys.idle_timeout = Some(frontend.idle_timeout(backends[0], notes));
-        }
-        http_mode::set_forwarded_for(&all, service, notes);
     }
 
     /// Sets the algorithm.
