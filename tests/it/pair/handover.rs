@@ -128,6 +128,33 @@ mod variants {
     }
 
     #[test]
+    fn connections_for_http_count_as_lost_and_end_with_their_vip() {
+        privileged!();
+        let mut hosts = Hosts::start_with(Hook::Tc, FAMILY, "nat", |configuration| {
+            configuration.write_service = "mode = \"http\"\nreads = \"replicas-first\"".to_owned();
+        });
+        hosts.move_vip(0);
+        let open = || lb_tests::http::Connection::open(FAMILY.write(), WAIT_TIMEOUT);
+        let mut client = hosts.lab.client().enter(open).unwrap();
+        assert_eq!(client.request("GET", "/whoami", None).unwrap().status, 200);
+        let refusal = format!("{:#}", hosts.balancers[0].lb(&["handover"]).unwrap_err());
+        assert!(
+            refusal.contains("1 connections would be lost: they are in the proxy"),
+            "{refusal}"
+        );
+        hosts.move_vip(1);
+        assert_eq!(
+            client.receive().unwrap_err().kind(),
+            std::io::ErrorKind::ConnectionReset
+        );
+        let mut client = hosts.lab.client().enter(open).unwrap();
+        assert_eq!(
+            client.request("POST", "/whoami", None).unwrap().json()["node"],
+            0
+        );
+    }
+
+    #[test]
     fn proxied_sessions_stay_while_a_peer_only_has_another_vip() {
         privileged!();
         const OTHER_VIP: &str = "192.0.2.100";

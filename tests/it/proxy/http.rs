@@ -62,7 +62,8 @@ fn restarts_fail_no_request_and_close_no_connection() {
         }
         for _ in 0..3 {
             slow.send_bytes(b"POST /whoami HTTP/1.1\r\nHo").unwrap();
-            site.restart();
+            assert!(site.balancer.terminate().unwrap().success());
+            site.balancer.start_process().unwrap();
             slow.send_bytes(b"st: a\r\n\r\n").unwrap();
             assert_eq!(slow.receive().unwrap().json()["node"], 1);
             let before = answers.load(Relaxed);
