@@ -5,10 +5,14 @@ use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use hyper::body::{Body, Frame, SizeHint};
 
+use crate::grpc::{self, Code};
+use crate::http2::Pipe;
 use crate::session::Running;
+use crate::source::{BodyError, Next, Source};
+use crate::upload::Sending;
 use crate::upstream::Upstream;
 
 /// An answer of `lb` itself.
@@ -19,6 +23,8 @@ pub(crate) struct OwnError {
     pub(crate) name: &'static str,
     message: &'static str,
     may_be_applied: bool,
+    /// The status for a call of gRPC.
+    code: Code,
 }
 
 impl OwnError {
@@ -26,7 +32,8 @@ impl OwnError {
         StatusCode::BAD_REQUEST,
         "http_request_error",
         "the request has two Host headers, or its body is broken",
-    );
+    )
+    .with_code(Code::Internal);
     pub(crate) const CONNECT: Self = Self::new(
         StatusCode::METHOD_NOT_ALLOWED,
         "http_request_denied",
@@ -64,6 +71,29 @@ impl OwnError {
         "the server has not answered",
     )
     .after_sending();
+    pub(crate) const TIMED_OUT: Self = Self::NO_ANSWER.with_code(Code::DeadlineExceeded);
+    pub(crate) const EXPIRED: Self = Self::new(
+        StatusCode::GATEWAY_TIMEOUT,
+        "proxy_internal_response",
+        "the deadline has passed before a server was available",
+    )
+    .with_code(Code::DeadlineExceeded);
+    pub(crate) const UNPROCESSED: Self = Self::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "destination_unavailable",
+        "the server has refused the stream",
+    );
+    pub(crate) const NO_HTTP2: Self = Self::new(
+        StatusCode::BAD_GATEWAY,
+        "http_protocol_error",
+        "the server does not speak HTTP/2 without TLS; use HTTP/1.1, or the server's port for gRPC",
+    );
+    pub(crate) const CUT: Self = Self::new(
+        StatusCode::BAD_GATEWAY,
+        "http_response_incomplete",
+        "the stream has lost its server, or lb is stopping",
+    )
+    .after_sending();
 
     const fn new(status: StatusCode, name: &'static str, message: &'static str) -> Self {
         Self {
@@ -71,7 +101,12 @@ impl OwnError {
             name,
             message,
             may_be_applied: false,
+            code: Code::Unavailable,
         }
+    }
+
+    const fn with_code(self, code: Code) -> Self {
+        Self { code, ..self }
     }
 
     /// Returns the same error for a request that a server has got.
@@ -82,22 +117,42 @@ impl OwnError {
         }
     }
 
-    pub(crate) fn to_response(self) -> Response<Answer> {
-        let Self {
-            status,
-            name,
-            message,
-            may_be_applied,
-        } = self;
-        let outcome = if may_be_applied {
+    fn describe(self) -> String {
+        let outcome = if self.may_be_applied {
             "may have been applied"
         } else {
             "was not applied"
         };
+        format!("{}; the request {outcome}", self.message)
+    }
+
+    fn proxy_status(self) -> Option<(HeaderName, HeaderValue)> {
+        let value = format!("lb; error={}", self.name).parse().ok()?;
+        Some((HeaderName::from_static("proxy-status"), value))
+    }
+
+    /// Returns the trailers that end a call of gRPC.
+    pub(crate) fn to_trailers(self) -> HeaderMap {
+        let mut trailers = grpc::trailers(self.code, &format!("lb: {}", self.describe()));
+        trailers.extend(self.proxy_status());
+        trailers
+    }
+
+    /// Returns the answer to a call of gRPC, which has its trailers in the head.
+    pub(crate) fn to_grpc_response(self) -> Response<Answer> {
+        let mut response = Response::new(Answer::default());
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(grpc::CONTENT));
+        headers.extend(self.to_trailers());
+        response
+    }
+
+    pub(crate) fn to_response(self) -> Response<Answer> {
+        let status = self.status;
         let json = serde_json::json!({
-            "error": name,
-            "message": format!("{message}; the request {outcome}"),
-            "may_be_applied": may_be_applied,
+            "error": self.name,
+            "message": self.describe(),
+            "may_be_applied": self.may_be_applied,
         });
         let mut response = Response::new(Answer {
             buffered: format!("{json}\n").into(),
@@ -107,11 +162,7 @@ impl OwnError {
         response.extensions_mut().insert(self);
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        headers.extend(
-            format!("lb; error={name}")
-                .parse()
-                .map(|value| (http::HeaderName::from_static("proxy-status"), value)),
-        );
+        headers.extend(self.proxy_status());
         if status == StatusCode::SERVICE_UNAVAILABLE {
             headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
         }
@@ -141,19 +192,21 @@ pub(crate) struct Answer {
     pub(crate) buffered: Bytes,
     /// The trailers, if the whole body is buffered.
     trailers: Option<Box<HeaderMap>>,
-    /// The rest, and the connection on which it arrives.
-    rest: Option<(Incoming, Box<Upstream>)>,
+    /// The rest. In HTTP/1, it only arrives while its connection is polled.
+    rest: Option<(Source, Option<Box<Upstream>>)>,
+    /// In HTTP/2, the part of the request that is still to be sent.
+    pub(crate) upload: Option<Box<Pipe<Sending>>>,
     /// The request runs until its answer is dropped.
     pub(crate) running: Option<Running>,
 }
 
 impl Answer {
-    pub(crate) fn new(body: Incoming, upstream: Box<Upstream>) -> Self {
+    pub(crate) fn new(body: Source, upstream: Option<Box<Upstream>>) -> Self {
         let mut answer = Self {
             rest: Some((body, upstream)),
             ..Self::default()
         };
-        answer.release_if(Incoming::is_end_stream);
+        answer.release_if(Source::is_end_stream);
         answer
     }
 
@@ -162,25 +215,29 @@ impl Answer {
         self.rest.is_none()
     }
 
-    fn release_if(&mut self, has_ended: impl FnOnce(&Incoming) -> bool) {
-        if let Some((_, upstream)) = self.rest.take_if(|(body, _)| has_ended(body)) {
+    fn release_if(&mut self, has_ended: impl FnOnce(&Source) -> bool) {
+        if let Some((_, Some(upstream))) = self.rest.take_if(|(body, _)| has_ended(body)) {
             upstream.release();
         }
     }
 
-    fn poll_rest(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+    fn poll_rest(&mut self, context: &mut Context<'_>) -> Poll<Next> {
         let Some((body, upstream)) = &mut self.rest else {
             return Poll::Ready(None);
         };
-        let frame = match Pin::new(&mut *body).poll_frame(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(frame) => frame,
-            Poll::Pending => {
-                upstream.drive(context);
-                ready!(Pin::new(body).poll_frame(context))
-            }
+        let mut body = Pin::new(body);
+        let frame = match upstream {
+            Some(upstream) => match body
+                .as_mut()
+                .poll_frame(&mut Context::from_waker(Waker::noop()))
+            {
+                Poll::Ready(frame) => frame,
+                Poll::Pending => {
+                    upstream.drive(context);
+                    ready!(body.poll_frame(context))
+                }
+            },
+            None => ready!(body.poll_frame(context)),
         };
         // Nothing is polled after the trailers, or after the last byte of a known length.
         self.release_if(|body| match &frame {
@@ -196,7 +253,7 @@ impl Answer {
         &mut self,
         context: &mut Context<'_>,
         limit: usize,
-    ) -> Poll<hyper::Result<()>> {
+    ) -> Poll<Result<(), BodyError>> {
         while !self.is_complete() && self.buffered.len() < limit {
             match ready!(self.poll_rest(context))
                 .transpose()?
@@ -213,12 +270,9 @@ impl Answer {
 
 impl Body for Answer {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = BodyError;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Next> {
         if !self.buffered.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.buffered)))));
         }

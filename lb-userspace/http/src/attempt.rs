@@ -1,7 +1,7 @@
 //! Sends a request to one server, and waits for the head of its answer.
 
 use std::future::poll_fn;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -23,10 +23,12 @@ use tracing::debug;
 use crate::answer::Answer;
 use crate::classify::Kind;
 use crate::counters::increment;
+use crate::grpc;
 use crate::headers::{self, Wishes};
 use crate::repeat::{self, Failure};
 use crate::session::Session;
 use crate::settings::Settings;
+use crate::source::Source;
 use crate::upload::{Sending, Upload};
 use crate::upstream::Upstream;
 
@@ -74,6 +76,14 @@ pub(crate) struct Terms<'a> {
 impl Message {
     /// Sends the request to the server of the session's lease.
     pub(crate) async fn send(&self, server: SocketAddr, terms: Terms<'_>) -> Outcome {
+        match &self.session.channels {
+            Some(channels) => self.send_stream(channels, server, terms).await,
+            None => self.send_request(server, terms).await,
+        }
+    }
+
+    /// Sends it in HTTP/1.
+    async fn send_request(&self, server: SocketAddr, terms: Terms<'_>) -> Outcome {
         let session = &self.session;
         if self.wishes.logs_in {
             session.login.set(Some(server));
@@ -88,39 +98,29 @@ impl Message {
         let upstream = match idle {
             Some(upstream) => {
                 session.with_lease(|lease| lease.count_connected(None));
-                Some(upstream)
+                Ok(upstream)
             }
-            None => Box::pin(self.connect(server, terms)).await,
+            None => {
+                let open = async |header: &[u8]| Upstream::connect(server, header).await;
+                let connected = Box::pin(self.connect(server, terms, open)).await;
+                connected.inspect(|_| session.worker.start_sweep())
+            }
         };
-        // The server must not get a write after lb knows that it was replaced.
-        let is_current =
-            session.with_lease(|lease| lease.time_after_reset().is_none()) == Some(true);
-        let Some(mut upstream) = upstream.filter(|_| is_current) else {
-            return Outcome::Failed(Failure::Unsent, None);
+        let mut upstream = match self.unless_replaced(upstream) {
+            Ok(upstream) => upstream,
+            Err(failure) => return Outcome::Failed(failure, None),
         };
         upstream.assign(session);
-        let result = self.exchange(&mut upstream, terms).await;
-        session.with_lease(|lease| {
-            let counters = lease.counters();
-            increment(&counters.requests);
-            match &result {
-                Ok(response) => counters.count_answer(response.status()),
-                Err(_) => increment(&counters.errors),
-            }
-        });
-        match result {
+        match self.exchange(&mut upstream, terms).await {
             Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
                 self.upgrade(response, upstream)
             }
             Ok(response) => {
-                let mut response = response.map(|body| Answer::new(body, upstream));
+                let mut response =
+                    response.map(|body| Answer::new(Source::Http1(body), Some(upstream)));
                 *response.version_mut() = Version::HTTP_11;
                 headers::prepare_answer(response.headers_mut());
-                let (uri, servers) = (&self.head.uri, &self.settings.authorities);
-                match repeat::failure_in_head(response.status(), response.headers(), uri, servers) {
-                    Some(failure) => Box::pin(self.read_failure(response, failure, terms)).await,
-                    None => Outcome::Answered(response),
-                }
+                self.judge(response, terms).await
             }
             Err(_) if !upstream.has_sent && self.upload.is_repeatable() => {
                 Outcome::Failed(Failure::Unsent, None)
@@ -129,17 +129,38 @@ impl Message {
         }
     }
 
-    async fn connect(&self, server: SocketAddr, terms: Terms<'_>) -> Option<Box<Upstream>> {
+    /// Drops a connection if its server was replaced meanwhile, because that must not get a write.
+    pub(crate) fn unless_replaced<T>(&self, connection: Result<T, Failure>) -> Result<T, Failure> {
+        match self.session.with_lease(|lease| lease.time_after_reset()) {
+            Some(None) => connection,
+            _ => Err(Failure::Unsent),
+        }
+    }
+
+    /// Decides whether the answer of a server is a failure.
+    pub(crate) async fn judge(&self, response: Response<Answer>, terms: Terms<'_>) -> Outcome {
+        let (uri, servers) = (&self.head.uri, &self.settings.authorities);
+        let status = grpc::effective_status(&response);
+        match repeat::failure_in_head(status, response.headers(), uri, servers) {
+            Some(failure) => Box::pin(self.read_failure(response, failure, terms)).await,
+            None => Outcome::Answered(response),
+        }
+    }
+
+    /// Returns the connection that `open` makes. That gets the header of the PROXY protocol, if any.
+    pub(crate) async fn connect<T>(
+        &self,
+        server: SocketAddr,
+        terms: Terms<'_>,
+        open: impl AsyncFnOnce(&[u8]) -> io::Result<T>,
+    ) -> Result<T, Failure> {
         let (session, started) = (&self.session, Instant::now());
         let addresses = session.addresses.get();
         let header = self
             .settings
             .send_proxy
             .map(|version| Header::new(version, addresses.client, addresses.destination));
-        let mut connecting = pin!(Upstream::connect(
-            server,
-            header.as_ref().map_or(&[], Header::as_bytes)
-        ));
+        let mut connecting = pin!(open(header.as_ref().map_or(&[], Header::as_bytes)));
         let report = |failure| session.with_lease(|lease| lease.report(failure));
         loop {
             let step = poll_fn(|context| match self.has_lost_server() {
@@ -147,10 +168,12 @@ impl Message {
                 false => connecting.as_mut().poll(context).map(Some),
             });
             match timeout(HANDSHAKE_TIME, step).await {
-                Ok(Some(Ok(upstream))) => {
+                Ok(Some(Ok(connection))) => {
                     session.with_lease(|lease| lease.count_connected(Some(started.elapsed())));
-                    session.worker.start_sweep();
-                    return Some(upstream);
+                    return Ok(connection);
+                }
+                Ok(Some(Err(error))) if error.kind() == ErrorKind::InvalidData => {
+                    return Err(Failure::NoHttp2);
                 }
                 Ok(Some(Err(error))) => {
                     debug!(%server, %error, "cannot connect to a server for a request");
@@ -164,13 +187,13 @@ impl Message {
                     ) {
                         report(ClientFailure::Refused);
                     }
-                    return None;
+                    return Err(Failure::Unsent);
                 }
-                Ok(None) => return None,
+                Ok(None) => return Err(Failure::Unsent),
                 Err(_) => {
                     report(ClientFailure::Unanswered);
                     if started.elapsed() >= CONNECT_TIMEOUT || (terms.select_other)() {
-                        return None;
+                        return Err(Failure::Unsent);
                     }
                 }
             }
@@ -183,6 +206,15 @@ impl Message {
             == Some(true)
     }
 
+    /// Returns a copy of the head, without its version.
+    pub(crate) fn to_head(&self) -> Request<()> {
+        let mut head = Request::new(());
+        *head.method_mut() = self.head.method.clone();
+        *head.uri_mut() = self.head.uri.clone();
+        *head.headers_mut() = self.head.headers.clone();
+        head
+    }
+
     fn to_request(&self) -> Request<Sending> {
         let is_invited = self
             .wishes
@@ -193,11 +225,8 @@ impl Message {
             Box::pin(async move { drop(timeout(CONTINUE_TIME, is_invited.notified()).await) })
                 as Pin<Box<dyn Future<Output = ()>>>
         });
-        let mut request = Request::new(self.upload.send(gate));
-        *request.method_mut() = self.head.method.clone();
-        *request.uri_mut() = self.head.uri.clone();
+        let mut request = self.to_head().map(|()| self.upload.send(gate));
         *request.version_mut() = self.head.version;
-        *request.headers_mut() = self.head.headers.clone();
         if let Some(is_invited) = is_invited {
             hyper::ext::on_informational(&mut request, move |answer| {
                 if answer.status() == StatusCode::CONTINUE {
@@ -216,20 +245,34 @@ impl Message {
         let mut response = pin!(unconstrained(
             upstream.sender.send_request(self.to_request())
         ));
-        let mut deadline = None;
-        poll_fn(|context| {
+        self.await_head(terms, |context| {
             upstream.drive(context);
             // Only `drive` completes it, so a waker would just cause a needless turn.
             match response
                 .as_mut()
                 .poll(&mut Context::from_waker(Waker::noop()))
             {
-                Poll::Ready(response) => return Poll::Ready(response.map_err(|_| Failure::Closed)),
+                Poll::Ready(response) => Poll::Ready(response.map_err(|_| Failure::Closed)),
                 // hyper only rejects a request that it has not taken when the connection is dropped.
                 Poll::Pending if upstream.has_ended() && !upstream.has_sent => {
-                    return Poll::Ready(Err(Failure::Closed));
+                    Poll::Ready(Err(Failure::Closed))
                 }
-                Poll::Pending => {}
+                Poll::Pending => Poll::Pending,
+            }
+        })
+        .await
+    }
+
+    /// Waits for the head of the answer while the server has time, and counts the attempt.
+    pub(crate) async fn await_head<B>(
+        &self,
+        terms: Terms<'_>,
+        mut poll_head: impl FnMut(&mut Context<'_>) -> Poll<Result<Response<B>, Failure>>,
+    ) -> Result<Response<B>, Failure> {
+        let mut deadline = None;
+        let result = poll_fn(|context| {
+            if let Poll::Ready(result) = poll_head(context) {
+                return Poll::Ready(result);
             }
             // The time of an upload is the client's.
             if let Some(time) = self
@@ -246,7 +289,16 @@ impl Message {
             }
             self.poll_lost(context, terms).map(|()| Err(Failure::Lost))
         })
-        .await
+        .await;
+        self.session.with_lease(|lease| {
+            let counters = lease.counters();
+            increment(&counters.requests);
+            match &result {
+                Ok(response) => counters.count_answer(grpc::effective_status(response)),
+                Err(_) => increment(&counters.errors),
+            }
+        });
+        result
     }
 
     /// A read leaves its server as soon as it has another. Any other request follows the table of open
@@ -278,10 +330,17 @@ impl Message {
         match timeout(ERROR_BODY_TIME, reading).await {
             Ok(Err(_)) => Outcome::Failed(Failure::Closed, None),
             _ if !response.body().is_complete() => Outcome::Answered(response),
-            _ if repeat::says_not_leader(&response.body().buffered) => {
-                Outcome::Failed(Failure::Refused, Some(Box::new(response)))
+            _ => {
+                // The next attempt takes over the body of the request.
+                response.body_mut().upload = None;
+                let is_refusal = repeat::says_not_leader(&response.body().buffered);
+                let failure = if is_refusal {
+                    Failure::Refused
+                } else {
+                    failure
+                };
+                Outcome::Failed(failure, Some(Box::new(response)))
             }
-            _ => Outcome::Failed(failure, Some(Box::new(response))),
         }
     }
 

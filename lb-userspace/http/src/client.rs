@@ -26,14 +26,15 @@ use crate::answer::OwnError;
 use crate::client_io::{BUFFER_MAX, ClientIo, reset_on_close};
 use crate::counters::increment;
 use crate::session::{Order, Phase, Session};
+use crate::source::Source;
 use crate::worker::Stage;
-use crate::{Addresses, Client, Tunnel, forward};
+use crate::{Addresses, Client, Tunnel, forward, http2};
 
 /// The largest head of a request.
-const HEAD_MAX: usize = 64 << 10;
+pub(crate) const HEAD_MAX: usize = 64 << 10;
 
 /// Time for the head of a request, from when a part of it is first found at parking.
-const HEAD_TIME: Duration = Duration::from_secs(10);
+pub(crate) const HEAD_TIME: Duration = Duration::from_secs(10);
 
 /// Time that another balancer has to send its header of the PROXY protocol.
 const PROXY_HEADER_TIME: Duration = Duration::from_secs(5);
@@ -49,7 +50,7 @@ const HALF_CLOSE_TIME: Duration = Duration::from_millis(200);
 const LINGER_TIME: Duration = Duration::from_secs(5);
 
 /// How a connection leaves this crate.
-enum End {
+pub(crate) enum End {
     /// With a FIN, because the client has sent all that it will send.
     Close,
     /// With a FIN, after what the client still sends.
@@ -61,6 +62,8 @@ enum End {
     Upgrade,
     /// To the next agent.
     Keep,
+    /// It does not leave, but goes on in HTTP/2.
+    Http2,
 }
 
 struct Connection<'a> {
@@ -111,10 +114,25 @@ impl Connection<'_> {
             {
                 return end;
             }
-            if let Some(end) = Box::pin(self.serve_requests()).await {
-                return end;
+            match Box::pin(self.serve_requests()).await {
+                Some(End::Http2) => return Box::pin(self.serve_streams()).await,
+                Some(end) => return end,
+                None => {}
             }
         }
+    }
+
+    async fn serve_streams(&mut self) -> End {
+        let io = ClientIo {
+            pending: std::mem::take(&mut self.pending).into(),
+            reader: self.stream.split().0,
+            session: self.session,
+            is_new: false,
+        };
+        let end = http2::serve(self.session, io).await;
+        self.session.is_multiplexed.set(false);
+        self.session.phase.set(Phase::Idle);
+        end
     }
 
     /// Returns the connection's place within the limits.
@@ -148,6 +166,8 @@ impl Connection<'_> {
     }
 
     async fn read_proxy_header(&mut self) -> Result<(), Reason> {
+        // hyper only recognizes the preface of HTTP/2 if a read does not divide it.
+        self.pending.reserve(1024);
         let header = loop {
             match proxy_header::parse(&self.pending) {
                 Ok(header) => break header,
@@ -209,7 +229,9 @@ impl Connection<'_> {
             session,
             is_new: true,
         };
-        let service = service_fn(|request| forward::serve(session, request));
+        let service = service_fn(|request: http::Request<_>| {
+            forward::serve(session, request.map(Source::Http1))
+        });
         let mut builder = http1::Builder::new();
         builder
             .half_close(true)
@@ -264,12 +286,7 @@ impl Connection<'_> {
                     return Poll::Ready(None);
                 }
                 let idle_timeout = session.settings.borrow().idle_timeout;
-                // The queue and `answer_timeout` end these requests with an answer.
-                let has_answer_timeout = session.settings.borrow().answer_timeout.is_some()
-                    && !session.is_uploading.get();
-                let is_waiting = session.phase.get() == Phase::Forwarding
-                    && (session.source.get().is_none() || has_answer_timeout);
-                if now - last_active >= idle_timeout && !is_waiting {
+                if now - last_active >= idle_timeout && !session.is_waiting() {
                     return Poll::Ready(Some(End::Reset));
                 }
                 // Long polls and streams need fewer ticks.
@@ -304,7 +321,7 @@ impl Connection<'_> {
                 .shared
                 .balancer
                 .prepare_reset(self.stream.as_fd()),
-            End::Reset => {}
+            End::Reset | End::Http2 => {}
             End::Close => reset_on_close(&self.stream, false),
             End::Linger => self.linger(&[]).await?,
             End::Reject(error) => {
@@ -383,6 +400,7 @@ fn end_after(session: &Session, result: hyper::Result<()>) -> End {
         Ok(()) if session.upgraded.borrow().is_some() => End::Upgrade,
         Ok(()) if session.is_uploading.get() => End::Linger,
         Ok(()) => End::Close,
+        Err(error) if error.is_parse_version_h2() => End::Http2,
         // hyper has answered it.
         Err(error) if error.is_parse() => {
             count_own_answer(session, http::StatusCode::BAD_REQUEST);

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use http::header::CONNECTION;
 use http::{HeaderValue, Request, Response, StatusCode};
-use hyper::body::Incoming;
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::Reason;
 use tokio::time::timeout_at;
@@ -23,9 +22,9 @@ use crate::classify::Kind;
 use crate::counters::increment;
 use crate::repeat::{self, Failure, History, Step};
 use crate::session::{Phase, Running, Session};
+use crate::source::Source;
 use crate::upload::Upload;
-use crate::worker::Stage;
-use crate::{Choice, Lease, NoServer, Record, headers};
+use crate::{Choice, Lease, NoServer, Record, grpc, headers};
 
 /// A server that has accepted no connection is tried again after this time, even without a check.
 const RECONNECT_TIME: Duration = Duration::from_secs(1);
@@ -33,7 +32,7 @@ const RECONNECT_TIME: Duration = Duration::from_secs(1);
 /// Answers a request. It counts as running from this call on.
 pub(crate) fn serve(
     session: &Rc<Session>,
-    request: Request<Incoming>,
+    request: Request<Source>,
 ) -> impl Future<Output = Result<Response<Answer>, Infallible>> + use<> {
     let mut running = Running::start(session, &request);
     let (session, settings) = (Rc::clone(session), Arc::clone(&session.settings.borrow()));
@@ -59,7 +58,9 @@ pub(crate) fn serve(
                     kind,
                     upload,
                 };
-                forward_until_stop(&message, running.record.as_deref_mut()).await
+                let response = forward_until_stop(&message, running.record.as_deref_mut()).await;
+                message.upload.end_attempts();
+                response
             }
             Err(error) => error.to_response(),
         };
@@ -72,9 +73,9 @@ async fn forward_until_stop(message: &Message, record: Option<&mut Record>) -> R
     let mut search = Search::new(message, record);
     let mut forwarding = pin!(search.forward());
     poll_fn(
-        |context| match (session.worker.stage.get(), session.source.get()) {
-            (Stage::Stopping, None) => Poll::Ready(OwnError::STOPPING.to_response()),
-            (Stage::Stopping, Some(_)) => Poll::Ready(OwnError::NO_ANSWER.to_response()),
+        |context| match (session.must_stop(), session.source.get()) {
+            (true, None) => Poll::Ready(OwnError::STOPPING.to_response()),
+            (true, Some(_)) => Poll::Ready(OwnError::NO_ANSWER.to_response()),
             _ => forwarding.as_mut().poll(context),
         },
     )
@@ -82,7 +83,7 @@ async fn forward_until_stop(message: &Message, record: Option<&mut Record>) -> R
 }
 
 fn begin_answer(mut response: Response<Answer>, mut running: Running) -> Response<Answer> {
-    let (session, status) = (&running.session, response.status());
+    let (session, status) = (&running.session, grpc::effective_status(&response));
     let error = response
         .extensions()
         .get::<OwnError>()
@@ -96,7 +97,7 @@ fn begin_answer(mut response: Response<Answer>, mut running: Running) -> Respons
     drop(settings);
     // The rest of an upload may never be read.
     let is_last = session.is_uploading.get() || session.order.get().is_some();
-    if is_last && status != StatusCode::SWITCHING_PROTOCOLS {
+    if is_last && session.channels.is_none() && status != StatusCode::SWITCHING_PROTOCOLS {
         response
             .headers_mut()
             .insert(CONNECTION, HeaderValue::from_static("close"));
@@ -185,10 +186,12 @@ impl<'a> Search<'a> {
             }
             step = repeat::decide(failure, self.history());
             if step == Step::GiveUp {
-                let error = if failure == Failure::Closed {
-                    OwnError::CLOSED
-                } else {
-                    OwnError::NO_ANSWER
+                let error = match failure {
+                    Failure::Closed => OwnError::CLOSED,
+                    Failure::NoHttp2 => OwnError::NO_HTTP2,
+                    Failure::Unprocessed => OwnError::UNPROCESSED,
+                    Failure::TimedOut => OwnError::TIMED_OUT,
+                    _ => OwnError::NO_ANSWER,
                 };
                 return answer.map_or_else(|| error.to_response(), |it| *it);
             }

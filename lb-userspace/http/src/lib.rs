@@ -5,7 +5,8 @@
 //!
 //! `worker` is a thread, and the first one runs `accept`. Each of its tasks runs one `client`, whose parts share a `session`. `forward`
 //! finds a server for a request, and asks `repeat` after each failure. `attempt` sends it, with its
-//! `upload`, over a connection of `upstream`, and `answer` is what the client gets.
+//! `upload`, over a connection of `upstream`, and `answer` is what the client gets. In `http2`, each stream
+//! has a session of its own.
 
 mod accept;
 mod answer;
@@ -16,11 +17,14 @@ mod client;
 mod client_io;
 mod counters;
 mod forward;
+mod grpc;
 mod headers;
+mod http2;
 mod record;
 mod repeat;
 mod session;
 mod settings;
+mod source;
 mod upload;
 mod upstream;
 mod worker;
@@ -163,7 +167,8 @@ impl HttpProxy {
         self.visit(|worker| worker.map_sessions(|session| session.describe()))
     }
 
-    /// Resets the connections with a request for which `matches` is true, and returns these requests.
+    /// Ends the requests for which `matches` is true, and returns them. In HTTP/1, that resets their
+    /// connections.
     pub fn reset_matching(
         &self,
         matches: impl Fn(&OpenRequest) -> bool + Clone + Send + 'static,
@@ -192,8 +197,8 @@ impl HttpProxy {
     }
 
     /// Must be awaited before [`Self::stop`], while checks and plans go on. Gives each running request
-    /// five seconds, during which new requests are served. Then leaves new requests unread, and lets
-    /// those of the meantime finish.
+    /// five seconds, during which new requests are served. Then leaves new requests unread, sends
+    /// GOAWAY in HTTP/2, and lets the requests of the meantime finish.
     pub async fn finish_requests(&self) {
         let stop = Instant::now();
         self.wait_for_requests(move |started| started <= stop && stop.elapsed() < FINISH_TIME)

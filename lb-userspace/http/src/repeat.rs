@@ -7,15 +7,20 @@ use http::header::LOCATION;
 use http::{HeaderMap, StatusCode, Uri};
 
 use crate::classify::Kind;
+use crate::grpc;
 
 /// How an attempt has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// No byte was sent.
     Unsent,
+    /// The server has accepted the connection, but not HTTP/2.
+    NoHttp2,
+    /// The server has refused the stream, or has sent a GOAWAY before it.
+    Unprocessed,
     /// The server has answered that it does not lead, and so has not applied the request.
     Refused,
-    /// Any other answer with the status 503.
+    /// Any other answer with the status 503, or `UNAVAILABLE` in gRPC.
     Unavailable,
     /// The connection has ended before the answer began.
     Closed,
@@ -54,6 +59,9 @@ pub(crate) const fn decide(failure: Failure, history: History) -> Step {
     match (failure, history.kind) {
         (Failure::Unsent, _) => Step::OtherServer,
         _ if history.repeats_left == 0 => Step::GiveUp,
+        // A server that is shutting down can also close a new connection.
+        (Failure::NoHttp2, _) => Step::OtherServer,
+        (Failure::Unprocessed, _) => Step::NewConnection,
         // Some reads only work at the leader.
         (Failure::Refused, _) => Step::Leader,
         (_, Kind::Write) | (Failure::TimedOut, _) => Step::GiveUp,
@@ -74,6 +82,11 @@ pub(crate) fn failure_in_head(
     servers: &HashSet<String>,
 ) -> Option<Failure> {
     match status {
+        StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE
+            if grpc::says_not_leader(headers) =>
+        {
+            Some(Failure::Refused)
+        }
         StatusCode::MISDIRECTED_REQUEST => Some(Failure::Refused),
         StatusCode::SERVICE_UNAVAILABLE => Some(Failure::Unavailable),
         StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT => {
@@ -124,7 +137,7 @@ impl Budget {
 
 #[cfg(test)]
 mod tests {
-    use Failure::{Closed, Lost, Refused, TimedOut, Unavailable, Unsent};
+    use Failure::{Closed, Lost, NoHttp2, Refused, TimedOut, Unavailable, Unprocessed, Unsent};
     use Step::{GiveUp, Leader, NewConnection, OtherServer};
 
     use super::*;
@@ -157,6 +170,15 @@ mod tests {
             let steps = [Unsent, Refused, Unavailable, Closed, Lost, TimedOut]
                 .map(|it| decide(it, history));
             assert_eq!(steps, expected, "{history:?}");
+            let expected = match history.repeats_left {
+                0 => [GiveUp; 2],
+                _ => [OtherServer, NewConnection],
+            };
+            assert_eq!(
+                [NoHttp2, Unprocessed].map(|it| decide(it, history)),
+                expected,
+                "{history:?}"
+            );
         }
     }
 

@@ -1,6 +1,9 @@
 //! What the parts of one client's connection share, and what its thread can see.
+//!
+//! A session has one request at a time. So in HTTP/2, each stream has one beside that of its connection.
 
 use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -10,9 +13,10 @@ use std::time::Instant;
 
 use tokio::time::{Sleep, sleep};
 
+use crate::http2::{Channel, Channels};
 use crate::settings::Settings;
 use crate::upstream::{Upstream, Upstreams};
-use crate::worker::Worker;
+use crate::worker::{Stage, Worker};
 use crate::{Addresses, Lease, OpenRequest, Record};
 
 /// The connection to a server that has answered with the status 101, and its place at that server.
@@ -68,6 +72,17 @@ pub(crate) struct Session {
     pub(crate) own_upstreams: Upstreams,
     /// The server's side, after the status 101.
     pub(crate) upgraded: RefCell<Option<Upgraded>>,
+    /// True for a connection that speaks HTTP/2.
+    pub(crate) is_multiplexed: Cell<bool>,
+    /// For a stream, the connections of its client to the servers.
+    pub(crate) channels: Option<Rc<Channels>>,
+    /// The one that carries the stream to the server of `lease`.
+    pub(crate) channel: RefCell<Option<Rc<Channel>>>,
+}
+
+/// Returns the waker of the present task.
+pub(crate) async fn own_waker() -> Waker {
+    poll_fn(|context| Poll::Ready(context.waker().clone())).await
 }
 
 impl Session {
@@ -100,7 +115,31 @@ impl Session {
             login: Cell::new(None),
             own_upstreams: Upstreams::default(),
             upgraded: RefCell::default(),
+            is_multiplexed: Cell::new(false),
+            channels: None,
+            channel: RefCell::default(),
         }
+    }
+
+    /// Returns the session for a stream of this connection.
+    pub(crate) fn for_stream(&self, channels: Rc<Channels>, waker: Waker) -> Self {
+        let (worker, settings) = (Rc::clone(&self.worker), Arc::clone(&self.settings.borrow()));
+        Self {
+            channels: Some(channels),
+            ..Self::new(worker, self.addresses.get(), None, settings, waker)
+        }
+    }
+
+    /// Returns true if the request must end now.
+    pub(crate) fn must_stop(&self) -> bool {
+        self.worker.stage.get() == Stage::Stopping || self.order.get() == Some(Order::Reset)
+    }
+
+    /// Returns true if the queue or `answer_timeout` will end the request with an answer.
+    pub(crate) fn is_waiting(&self) -> bool {
+        let has_answer_timeout =
+            self.settings.borrow().answer_timeout.is_some() && !self.is_uploading.get();
+        self.phase.get() == Phase::Forwarding && (self.source.get().is_none() || has_answer_timeout)
     }
 
     pub(crate) fn give(&self, order: Order) {
@@ -124,7 +163,13 @@ impl Session {
     pub(crate) fn set_lease(&self, lease: Option<Box<dyn Lease>>) -> Option<Box<dyn Lease>> {
         self.source.set(None);
         self.last_time.take();
+        self.channel.take();
         self.lease.replace(lease)
+    }
+
+    /// Keeps further streams from the connection of this one, whose server is gone.
+    pub(crate) fn abandon_channel(&self) {
+        self.channel.borrow().as_ref().inspect(|it| it.abandon());
     }
 
     pub(crate) fn with_lease<T>(&self, read: impl FnOnce(&dyn Lease) -> T) -> Option<T> {

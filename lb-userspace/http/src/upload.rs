@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::HeaderMap;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
 use crate::session::Session;
+use crate::source::{BodyError, Next, Source};
 
 /// The largest body that can be repeated.
 const COPY_MAX: usize = 1 << 20;
@@ -27,21 +28,21 @@ const PART_OVERHEAD: usize = 64;
 /// held back for this time, in which the thread reads the events of its sockets.
 const FIN_TIME: Duration = Duration::from_millis(1);
 
-type Next = Option<hyper::Result<Frame<Bytes>>>;
-
 /// Is shared by all attempts. `None`: the request has no body.
 #[derive(Clone)]
 pub(crate) struct Upload(Option<Rc<RefCell<State>>>);
 
 struct State {
     session: Rc<Session>,
-    source: Incoming,
+    source: Source,
     length: Option<u64>,
     /// All data that was taken from `source`. `None` if that is too much.
     copy: Option<Vec<Bytes>>,
     trailers: Option<HeaderMap>,
     has_ended: bool,
     is_broken: bool,
+    /// True once no further attempt can follow.
+    is_last_attempt: bool,
     taken: usize,
     /// The memory that is reserved for the copy.
     reserved: usize,
@@ -50,7 +51,7 @@ struct State {
 }
 
 impl Upload {
-    pub(crate) fn new(source: Incoming, session: &Rc<Session>) -> Self {
+    pub(crate) fn new(source: Source, session: &Rc<Session>) -> Self {
         session.is_uploading.set(!source.is_end_stream());
         Self(session.is_uploading.get().then(|| {
             Rc::new(RefCell::new(State {
@@ -61,6 +62,7 @@ impl Upload {
                 trailers: None,
                 has_ended: false,
                 is_broken: false,
+                is_last_attempt: false,
                 taken: 0,
                 reserved: 0,
                 held: None,
@@ -80,6 +82,13 @@ impl Upload {
         self.0
             .as_ref()
             .is_some_and(|state| state.borrow().is_broken)
+    }
+
+    /// Must be called when the answer begins. A stream can go on for days, and must not keep its copy.
+    pub(crate) fn end_attempts(&self) {
+        if let Some(state) = &self.0 {
+            state.borrow_mut().is_last_attempt = true;
+        }
     }
 
     /// Returns the body for an attempt. It begins when `gate` has ended.
@@ -173,7 +182,7 @@ pub(crate) struct Sending {
 
 impl Body for Sending {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Next> {
         let this = self.get_mut();
@@ -186,7 +195,12 @@ impl Body for Sending {
         };
         let next = match state.copy.as_ref().and_then(|copy| copy.get(this.parts)) {
             Some(part) => Some(Ok(Frame::data(part.clone()))),
-            None if !state.has_ended => ready!(state.poll_source(context)),
+            None if !state.has_ended => {
+                if state.is_last_attempt && state.copy.is_some() {
+                    state.discard_copy();
+                }
+                ready!(state.poll_source(context))
+            }
             None => state
                 .trailers
                 .clone()
@@ -200,7 +214,11 @@ impl Body for Sending {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.upload.0.is_none()
+        self.upload.0.as_ref().is_none_or(|state| {
+            let state = state.borrow();
+            let has_parts = state.copy.as_ref().is_some_and(|it| self.parts < it.len());
+            state.has_ended && !has_parts && (state.trailers.is_none() || self.has_sent_trailers)
+        })
     }
 
     /// hyper only asks before the first part.

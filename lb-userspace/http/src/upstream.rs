@@ -29,7 +29,7 @@ use crate::upload::Sending;
 const WRITE_REUSE: Duration = Duration::from_millis(500);
 
 /// An idle connection is closed after this time. Node and Apache close theirs after 5 s.
-const IDLE_TIME: Duration = Duration::from_secs(3);
+pub(crate) const IDLE_TIME: Duration = Duration::from_secs(3);
 
 /// Silence before the first keepalive, as for clients.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
@@ -55,23 +55,8 @@ pub(crate) struct Upstream {
 impl Upstream {
     /// Connects to a server, and sends `header` first.
     pub(crate) async fn connect(server: SocketAddr, header: &[u8]) -> io::Result<Box<Self>> {
-        let mut stream = TcpStream::connect(server).await?;
-        reset_on_close(&stream, true);
-        let source = stream.local_addr()?;
-        // If nothing listens on a port of this host, the kernel can select it as the source port.
-        if source == server {
-            return Err(io::ErrorKind::ConnectionRefused.into());
-        }
-        stream.set_nodelay(true)?;
-        sockopt::set_tcp_keepidle(&stream, KEEPALIVE_TIME)?;
-        sockopt::set_socket_keepalive(&stream, true)?;
-        stream.write_all(header).await?;
-        let bytes = Rc::default();
-        let io = TokioIo::new(ServerIo {
-            stream,
-            bytes: Rc::clone(&bytes),
-            write_error: None,
-        });
+        let (io, source) = ServerIo::connect(server, header).await?;
+        let (bytes, io) = (Rc::clone(&io.bytes), TokioIo::new(io));
         let mut builder = http1::Builder::new();
         builder
             .max_buf_size(BUFFER_MAX)
@@ -211,7 +196,7 @@ impl Upstreams {
 }
 
 /// The socket of a server.
-struct ServerIo {
+pub(crate) struct ServerIo {
     stream: TcpStream,
     bytes: Rc<Cell<[u64; 2]>>,
     /// A server can answer early, and close its socket in the middle of an upload. So this error is only
@@ -220,6 +205,30 @@ struct ServerIo {
 }
 
 impl ServerIo {
+    /// Connects, and sends `header` first. Also returns the address and port that the server sees.
+    pub(crate) async fn connect(
+        server: SocketAddr,
+        header: &[u8],
+    ) -> io::Result<(Self, SocketAddr)> {
+        let mut stream = TcpStream::connect(server).await?;
+        reset_on_close(&stream, true);
+        let source = stream.local_addr()?;
+        // If nothing listens on a port of this host, the kernel can select it as the source port.
+        if source == server {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        stream.set_nodelay(true)?;
+        sockopt::set_tcp_keepidle(&stream, KEEPALIVE_TIME)?;
+        sockopt::set_socket_keepalive(&stream, true)?;
+        stream.write_all(header).await?;
+        let io = Self {
+            stream,
+            bytes: Rc::default(),
+            write_error: None,
+        };
+        Ok((io, source))
+    }
+
     fn count(&self, direction: usize, length: usize) {
         let mut bytes = self.bytes.get();
         bytes[direction] += length as u64;
@@ -280,7 +289,9 @@ impl AsyncWrite for ServerIo {
         Poll::Ready(Ok(()))
     }
 
+    /// h2 calls this after its GOAWAY.
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        reset_on_close(&self.stream, false);
         Poll::Ready(Ok(()))
     }
 }

@@ -1,11 +1,10 @@
 //! A thread for HTTP. A connection stays on its thread, and so do the connections to the servers.
 
 use std::cell::{Cell, RefCell};
-use std::future::poll_fn;
+use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -15,7 +14,7 @@ use tokio::task::{JoinSet, spawn_local};
 use tokio::time::sleep;
 use tracing::debug;
 
-use crate::session::{Order, Phase, Session};
+use crate::session::{Order, Phase, Session, own_waker};
 use crate::settings::Services;
 use crate::upstream::Upstreams;
 use crate::{Client, Listener, Shared, accept, client};
@@ -122,6 +121,38 @@ pub(crate) struct Worker {
     kept: RefCell<Vec<Client>>,
 }
 
+/// A session that its thread can see, until this is dropped.
+pub(crate) struct Registered {
+    session: Rc<Session>,
+    key: usize,
+}
+
+impl Registered {
+    pub(crate) fn new(session: Session) -> Self {
+        let session = Rc::new(session);
+        let key = session
+            .worker
+            .sessions
+            .borrow_mut()
+            .insert(Rc::clone(&session));
+        Self { session, key }
+    }
+}
+
+impl Deref for Registered {
+    type Target = Rc<Session>;
+
+    fn deref(&self) -> &Rc<Session> {
+        &self.session
+    }
+}
+
+impl Drop for Registered {
+    fn drop(&mut self) {
+        self.session.worker.sessions.borrow_mut().remove(self.key);
+    }
+}
+
 async fn run(shared: Arc<Shared>, mut commands: mpsc::UnboundedReceiver<Command>) {
     let worker = Rc::new(Worker {
         shared,
@@ -181,22 +212,20 @@ impl Worker {
         let Some(settings) = self.services.borrow().get(client.addresses.listen).cloned() else {
             return;
         };
-        let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-        let session = Rc::new(Session::new(
+        let waker = own_waker().await;
+        let session = Registered::new(Session::new(
             Rc::clone(&self),
             client.addresses,
             client.vip,
             settings,
             waker,
         ));
-        let key = self.sessions.borrow_mut().insert(Rc::clone(&session));
         if let Err(error) = client::serve(&session, client).await {
             debug!(client = %session.addresses.get().client, %error, "a connection for HTTP has failed");
         }
         // Connections to servers can refer to the session.
         session.upgraded.take();
         session.own_upstreams.close_all();
-        self.sessions.borrow_mut().remove(key);
         self.shared.room.notify_one();
     }
 
@@ -225,6 +254,11 @@ impl Worker {
     pub(crate) fn enter(&self, stage: Stage) {
         self.stage.set(stage);
         for (_, session) in self.sessions.borrow().iter() {
+            // The next agent cannot continue HTTP/2, so the end of such a connection is awaited like an answer.
+            if session.is_multiplexed.get() {
+                session.phase.set(Phase::Answering);
+                session.started.set(Instant::now());
+            }
             session.waker.wake_by_ref();
         }
     }

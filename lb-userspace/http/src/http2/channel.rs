@@ -1,0 +1,172 @@
+//! The connections to servers that the streams of one client share.
+//!
+//! No other client uses them. A server has one window for each connection, and ends a connection with too
+//! many resets, so one client could stall or fail the calls of all.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::future::poll_fn;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::rc::{Rc, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use foldhash::HashMap;
+use h2::client::{Builder, Connection, SendRequest};
+use tokio::sync::Mutex;
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{CONNECTION_WINDOW, STREAM_WINDOW};
+use crate::client_io::BUFFER_MAX;
+use crate::upstream::{IDLE_TIME, ServerIo};
+
+/// Time for the last frames of a connection. Then the server gets a RST.
+const CLOSE_TIME: Duration = Duration::from_secs(1);
+
+/// A connection to a server. Its task has one reference to it, and each of its streams has one.
+pub(crate) struct Channel {
+    server: SocketAddr,
+    /// The address and port that the server sees.
+    pub(super) source: SocketAddr,
+    pub(super) sender: SendRequest<Bytes>,
+    state: Cell<State>,
+    /// True if it has got a stream since this was cleared.
+    was_used: Cell<bool>,
+    task: OnceCell<Waker>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Open,
+    /// It takes no more streams, and is closed after the last one.
+    Retired,
+    /// The same, with a RST, so that the server does not get old requests when it is reachable again.
+    Abandoned,
+}
+
+impl Channel {
+    /// Connects, and waits for the server's settings. So a server that hangs, or only speaks HTTP/1, gets
+    /// no byte of a request. The latter is reported as [`ErrorKind::InvalidData`].
+    async fn open(server: SocketAddr, header: &[u8]) -> io::Result<Rc<Self>> {
+        let (io, source) = ServerIo::connect(server, header).await?;
+        let handshake = Builder::new()
+            .enable_push(false)
+            // An answer that crosses a cancellation would count as an error, and end the connection.
+            .max_local_error_reset_streams(None)
+            .initial_max_send_streams(0)
+            .initial_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_header_list_size(BUFFER_MAX as u32)
+            .max_send_buffer_size(BUFFER_MAX)
+            .handshake(io);
+        let (sender, mut connection) = handshake.await.map_err(io::Error::other)?;
+        poll_fn(|context| match Pin::new(&mut connection).poll(context) {
+            Poll::Ready(_) => Poll::Ready(Err(ErrorKind::InvalidData)),
+            Poll::Pending if sender.current_max_send_streams() == 0 => Poll::Pending,
+            Poll::Pending => Poll::Ready(Ok(())),
+        })
+        .await?;
+        let channel = Rc::new(Self {
+            server,
+            source,
+            sender,
+            state: Cell::new(State::Open),
+            was_used: Cell::new(true),
+            task: OnceCell::new(),
+        });
+        spawn_local(Rc::clone(&channel).run(Box::new(connection)));
+        Ok(channel)
+    }
+
+    async fn run(self: Rc<Self>, mut connection: Box<Connection<ServerIo>>) {
+        let mut tick = pin!(sleep(IDLE_TIME));
+        let has_ended = poll_fn(|context| {
+            self.task.get_or_init(|| context.waker().clone());
+            let has_streams = Rc::strong_count(&self) > 1;
+            while tick.as_mut().poll(context).is_ready() {
+                if !self.was_used.take() && !has_streams {
+                    return Poll::Ready(false);
+                }
+                tick.as_mut().reset(Instant::now() + IDLE_TIME);
+            }
+            match self.state.get() {
+                State::Abandoned if !has_streams => Poll::Ready(true),
+                State::Retired if !has_streams => Poll::Ready(false),
+                _ => Pin::new(&mut connection).poll(context).map(|_| true),
+            }
+        })
+        .await;
+        self.retire();
+        // Without a sender, h2 sends GOAWAY.
+        drop(self);
+        if !has_ended {
+            let _ = timeout(CLOSE_TIME, connection).await;
+        }
+    }
+
+    pub(crate) fn abandon(&self) {
+        self.state.set(State::Abandoned);
+    }
+
+    fn retire(&self) {
+        if self.state.get() == State::Open {
+            self.state.set(State::Retired);
+        }
+    }
+
+    /// Returns false after a GOAWAY, too.
+    fn is_open(&self) -> bool {
+        let context = &mut Context::from_waker(Waker::noop());
+        self.state.get() == State::Open
+            && matches!(self.sender.clone().poll_ready(context), Poll::Ready(Ok(())))
+    }
+}
+
+/// The channels of a client's connection.
+#[derive(Default)]
+pub(crate) struct Channels {
+    all: RefCell<Vec<Weak<Channel>>>,
+    /// Streams that arrive together open one channel to a server, not one each.
+    turns: RefCell<HashMap<SocketAddr, Rc<Mutex<()>>>>,
+}
+
+impl Channels {
+    /// Returns a channel on which the server allows another stream.
+    pub(super) fn take(&self, server: SocketAddr) -> Option<Rc<Channel>> {
+        let all = self.all.borrow();
+        let channel = all.iter().filter_map(Weak::upgrade).find(|channel| {
+            let streams_with_this = Rc::strong_count(channel) - 1;
+            channel.server == server
+                && streams_with_this <= channel.sender.current_max_send_streams()
+                && channel.is_open()
+        })?;
+        channel.was_used.set(true);
+        Some(channel)
+    }
+
+    /// Returns a channel after `take` has found none. A new one begins with `header`.
+    pub(super) async fn open(&self, server: SocketAddr, header: &[u8]) -> io::Result<Rc<Channel>> {
+        let turn = Rc::clone(self.turns.borrow_mut().entry(server).or_default());
+        let _turn = turn.lock().await;
+        if let Some(channel) = self.take(server) {
+            return Ok(channel);
+        }
+        let channel = Channel::open(server, header).await?;
+        let mut all = self.all.borrow_mut();
+        all.retain(|it| it.strong_count() > 0);
+        all.push(Rc::downgrade(&channel));
+        Ok(channel)
+    }
+}
+
+impl Drop for Channels {
+    fn drop(&mut self) {
+        for channel in self.all.get_mut().iter().filter_map(Weak::upgrade) {
+            channel.retire();
+            channel.task.get().inspect(|task| task.wake_by_ref());
+        }
+    }
+}
