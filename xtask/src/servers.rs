@@ -19,7 +19,7 @@ use crate::workspace::Workspace;
 type Requirement = (&'static str, &'static str);
 
 /// What the examples require, in addition to [`BENCHMARK_PROGRAMS`].
-const SERVERS: [Requirement; 27] = [
+const SERVERS: [Requirement; 28] = [
     ("redis-server", "redis-server"),
     ("redis-sentinel", "redis-sentinel"),
     ("patroni", "patroni"),
@@ -47,6 +47,7 @@ const SERVERS: [Requirement; 27] = [
         "/usr/lib/python3/dist-packages/pysyncobj",
         "python3-pysyncobj",
     ),
+    GRPCIO,
     VIP_DAEMONS[0],
     VIP_DAEMONS[1],
     ("/usr/share/zookeeper/bin/zkServer.sh", "zookeeper"),
@@ -76,6 +77,7 @@ const HTTP_CLIENTS: [Requirement; 3] = [
 const VIP_DAEMONS: [Requirement; 2] = [("keepalived", "keepalived"), ("bird", "bird2")];
 /// The package `patroni` is content with the library of any one store, such as `python3-pysyncobj`.
 const PATRONI_ETCD: Requirement = ("/usr/lib/python3/dist-packages/etcd", "python3-etcd");
+const GRPCIO: Requirement = ("/usr/lib/python3/dist-packages/grpc", "python3-grpcio");
 const DEBOOTSTRAP: Requirement = ("debootstrap", "debootstrap");
 const PIP: Requirement = ("pip3", "python3-pip");
 const RPM: Requirement = ("rpmbuild", "rpm");
