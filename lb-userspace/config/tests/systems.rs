@@ -57,6 +57,70 @@ fn a_single_pointer_to_the_members_is_printed_as_a_string() {
     }
 }
 
+/// Returns `read_paths` and `write_paths` of a service in the mode `http`.
+fn http_paths(system: &str, keys: &str) -> (Vec<String>, Vec<String>) {
+    // Without `server_port`, the mode rejects a pool whose checks need TLS.
+    let keys = format!("mode = \"http\"\nserver_port = 80\n{keys}");
+    let config = parse(system, "", &keys);
+    let service = config.services.values().next().unwrap();
+    (service.read_paths.clone(), service.write_paths.clone())
+}
+
+#[test]
+fn a_system_with_an_http_api_names_its_reads() {
+    for (system, reads, writes) in [
+        ("consul", &[][..], &["/v1/agent", "/v1/event"][..]),
+        ("nomad", &[], &["/"]),
+        ("vault", &[], &["/"]),
+        ("rqlite", &["/db/query"], &["/status", "/debug"]),
+        ("raft", &[], &[]),
+        ("raft-node", &[], &[]),
+        ("d-engine", &[], &[]),
+    ] {
+        let (read_paths, write_paths) = http_paths(system, "");
+        assert_eq!(read_paths, reads, "{system}");
+        assert_eq!(write_paths, writes, "{system}");
+    }
+    let (_, own) = http_paths("nomad", "write_paths = \"/v1/client\"");
+    assert_eq!(own, ["/v1/client"]);
+
+    // Only the checks of Patroni speak HTTP, and not its clients.
+    for system in System::all().iter().filter(|it| it.name != "patroni") {
+        let check = system.pool.get("check").and_then(|it| it.get("type"));
+        let speaks_http = matches!(check.and_then(|it| it.as_str()), Some("http" | "https"));
+        let has_table = system.text.contains("\n[http]\n#");
+        assert_eq!(has_table, speaks_http, "{}", system.name);
+    }
+}
+
+#[test]
+fn the_reads_of_etcd_are_the_same_in_grpc_and_json() {
+    let (reads, _) = http_paths("etcd", "");
+    let is_read = |path: &str| {
+        let mut prefixes = reads.iter();
+        prefixes.any(|prefix| format!("{path}/").starts_with(&format!("{prefix}/")))
+    };
+    for (method, path, expected) in [
+        ("KV/Range", "kv/range", true),
+        ("Watch/Watch", "watch", true),
+        ("Lease/LeaseTimeToLive", "lease/timetolive", true),
+        ("KV/Put", "kv/put", false),
+        ("KV/DeleteRange", "kv/deleterange", false),
+        ("KV/Txn", "kv/txn", false),
+        ("Lease/LeaseKeepAlive", "lease/keepalive", false),
+        ("Lease/LeaseRevoke", "kv/lease/revoke", false),
+        ("Auth/Authenticate", "auth/authenticate", false),
+        // `etcdctl move-leader` needs an endpoint whose status is that of the leader.
+        ("Maintenance/Status", "maintenance/status", false),
+    ] {
+        for path in [format!("/etcdserverpb.{method}"), format!("/v3/{path}")] {
+            assert_eq!(is_read(&path), expected, "{path}");
+        }
+    }
+    assert!(is_read("/v3electionpb.Election/Observe") && is_read("/v3/election/observe"));
+    assert!(!is_read("/v3electionpb.Election/Campaign") && !is_read("/v3lockpb.Lock/Lock"));
+}
+
 #[test]
 fn the_manual_lists_each_system() {
     let manual = include_str!("../../../docs/reference/systems.md");
