@@ -118,10 +118,10 @@ fn a_server_that_fails_again_restarts_slow_start() {
     assert_eq!(weights(&test_agent), [100, 10, 100]);
 }
 
-#[test]
-fn there_is_no_slow_start_after_a_drain() {
+/// Takes n2 out of use with `state`, and makes it ready again. Returns the weights afterwards.
+fn weights_after(state: AdminState) -> [u32; 3] {
     let mut test_agent = with_slow_start();
-    for admin in [AdminState::Drain, AdminState::Ready] {
+    for (admin, targets) in [(state, vec![1, 3]), (AdminState::Ready, vec![1, 2, 3])] {
         test_agent.handle(Event::AgentChecked {
             pool: "kv".into(),
             server: "n2".into(),
@@ -130,8 +130,15 @@ fn there_is_no_slow_start_after_a_drain() {
                 ..AgentReport::default()
             }),
         });
+        assert_eq!(test_agent.targets(READ), targets, "{admin:?}");
     }
-    assert_eq!(weights(&test_agent), [100; 3]);
+    weights(&test_agent)
+}
+
+#[test]
+fn there_is_no_slow_start_after_a_drain() {
+    assert_eq!(weights_after(AdminState::Drain), [100; 3]);
+    assert_eq!(weights_after(AdminState::Maint), [100, 10, 100]);
 }
 
 #[test]
