@@ -1,5 +1,5 @@
-//! Draws the README's picture: the new connections of one client through `lb` and of one through
-//! HAProxy, while the same leader is killed.
+//! Draws the README's picture: the writes of one client through `lb` and of one through HAProxy,
+//! while the same leader is killed. Each client keeps its connection until a write fails.
 
 use std::path::Path;
 
@@ -22,7 +22,7 @@ const MARGIN_MS: f64 = 250.0;
 const WAIT_MS: f64 = 50.0;
 const WAITED: RGBColor = RGBColor(0xb5, 0xd0, 0xea);
 
-/// A request on a new connection, in milliseconds since the fault.
+/// A write, in milliseconds since the fault.
 #[derive(Debug, Clone, Copy)]
 struct Request {
     started: f64,
@@ -59,10 +59,10 @@ impl Picture {
     pub fn of(results: &[RoundResult]) -> Option<Self> {
         let requests_of = |way| {
             let result = results.iter().find(|result| result.way == way)?;
-            let requests = result.connections.iter().map(|sample| Request {
-                started: millis(result.fault_time, sample.started),
-                ended: millis(result.fault_time, sample.ended),
-                has_failed: sample.value.is_err(),
+            let requests = result.attempts.iter().map(|attempt| Request {
+                started: millis(result.fault_time, attempt.started),
+                ended: millis(result.fault_time, attempt.ended),
+                has_failed: attempt.outcome.is_err(),
             });
             Some(requests.collect())
         };
@@ -106,7 +106,7 @@ impl Picture {
             write(area, text, (x, 18), HPos::Center)?;
         }
         let legend = [
-            (PLOT.0, ACKNOWLEDGED, "request answered"),
+            (PLOT.0, ACKNOWLEDGED, "write answered"),
             (PLOT.0 + 200, WAITED, "answered after a wait"),
             (PLOT.0 + 430, FAILED, "failed"),
         ];
