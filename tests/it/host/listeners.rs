@@ -13,7 +13,7 @@ use lb_tests::wait::wait_until;
 
 use crate::fixture::{WAIT_TIMEOUT, patient_configuration};
 
-const SECURITY: &str = include_str!("../../../docs/guides/security.md");
+const PAGE: &str = include_str!("../../../docs/reference/networks.md");
 
 /// Returns the sockets through which a process can be reached, in the documentation's notation. Of
 /// TCP and Unix sockets, these are only the listening ones.
@@ -86,7 +86,7 @@ fn the_open_sockets_are_documented() {
     configuration.obeys_firewall = false;
     let mut balancer = Balancer::start(&lab, &configuration).unwrap();
     balancer.wait_until_serving(WAIT_TIMEOUT).unwrap();
-    let mut sections = SECURITY.split("\n## ");
+    let mut sections = PAGE.split("\n## ");
     let section = sections.find(|section| section.starts_with("Open sockets"));
     let rows = section
         .unwrap()

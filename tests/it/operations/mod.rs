@@ -6,3 +6,4 @@ mod overrides;
 mod quiet;
 mod reload;
 mod restarts;
+mod rolling_restart;

@@ -12,7 +12,10 @@ use lb_tests::wait::{pause, wait_for};
 
 use super::FILES;
 
-const MANUAL: &str = include_str!("../../../../docs/guides/kubernetes.md");
+const MANUAL: &str = concat!(
+    include_str!("../../../../docs/guides/kubernetes.md"),
+    include_str!("../../../../docs/reference/containers.md")
+);
 const PKI: &str = "/etc/kubernetes/pki";
 const ACCOUNT: &str = "--kubeconfig /etc/kubernetes/super-admin.conf";
 /// The address in `deploy/kubernetes/apiserver/lb.toml`.
