@@ -146,7 +146,7 @@ fn other_files_stay_at_layer_4() {
         plain.replace("*:8080", "*:8080 ssl crt a.pem"),
         plain.replace("*:8080", "*:8080 proto h2"),
         file(RULES, "", "default-server ssl verify none"),
-        file(RULES, "default-server proto h2", ""),
+        file(RULES, "default-server proto h2", "").replace("*:8080", "*:8080 proto h1"),
         file(RULES, "", "server c 10.0.0.3:81 check"),
         with_rule("use_backend write if METH_POST { path_beg /kv }"),
         with_rule("acl w method POST\n acl w path /kv\n use_backend write if w"),
@@ -340,4 +340,54 @@ fn forwardfor_selects_the_mode_only_with_improve() {
             .service
             .forwarded_for
     );
+}
+
+/// Returns a section with these options in its `bind` line, and for its servers.
+fn with_protocols(bind: &str, servers: &str) -> String {
+    format!("listen kv\n bind *:80 {bind}\n mode http\n default-server {servers}\n {SERVERS}")
+}
+
+#[test]
+fn http2_at_both_ends_can_get_the_mode() {
+    let text = with_protocols("proto h2", "proto h2");
+    let plain = convert(&text);
+    assert_eq!(plain.service.mode, Mode::Nat);
+    assert!(plain.warnings.contains("--improve"), "{}", plain.warnings);
+    let improved = improve(&text);
+    assert_eq!(improved.service.mode, Mode::Http);
+    assert_eq!(improved.warnings, "");
+
+    let servers = "default-server proto h2 check-proto h1";
+    let split = convert(&file(RULES, servers, servers).replace("*:8080", "*:8080 proto h2"));
+    assert_eq!((split.service.mode, &*split.warnings), (Mode::Http, ""));
+}
+
+#[test]
+fn a_translation_between_protocols_is_reported() {
+    for (bind, servers, mode, warning) in [
+        ("", "proto h2", Mode::Http, "clients with HTTP/1 only work"),
+        ("proto h2", "rise 2", Mode::Nat, "not translate to h1:"),
+        ("proto h1", "proto h2", Mode::Nat, "not translate to h2:"),
+        ("", "proto fcgi", Mode::Nat, "not translate to fcgi:"),
+    ] {
+        let text = with_protocols(bind, servers);
+        let imported = improve(&text);
+        assert_eq!(imported.service.mode, mode, "{text}");
+        for warnings in [imported.warnings, convert(&text).warnings] {
+            assert!(warnings.contains(warning), "{text}\n{warnings}");
+        }
+    }
+}
+
+#[test]
+fn an_http_check_has_the_protocol_of_its_server_unless_it_names_another() {
+    for (protocol, servers, is_reported) in [
+        ("proto h2", "proto h2", true),
+        ("proto h2", "proto h2 check-proto h1", false),
+        ("", "check-proto h2", true),
+    ] {
+        let text = with_protocols(protocol, servers) + "\n option httpchk GET /health";
+        let warnings = convert(&text).warnings;
+        assert_eq!(warnings.contains("type = \"grpc\""), is_reported, "{text}");
+    }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use lb_config::{CheckKind, Mode, Route, StatusRange};
 
 use super::proxy::Proxy;
+use super::versions;
 use crate::leader_checks::can_show_role;
 use crate::line::Line;
 use crate::mapping::DIRECTIVES;
@@ -17,13 +18,13 @@ const ANY_STATUS: StatusRange = StatusRange {
     last: 599,
 };
 
-/// Returns true if the clients of a `bind` line and the servers of `sections` speak HTTP/1 without TLS.
+/// Returns true if the clients of a `bind` line and the servers of `sections` speak the same version
+/// of HTTP, without TLS.
 pub(super) fn is_plain_http(bind: &Line, sections: &[&Proxy]) -> bool {
     let mut options = bind.words_from(2).iter();
     let mut servers = sections.iter().flat_map(|section| &section.servers);
     !options.any(|word| word.eq_ignore_ascii_case("ssl"))
-        && bind.word_after("proto").is_none_or(|name| name == "h1")
-        && servers.all(|server| !server.options.ssl && !server.options.has_other_protocol)
+        && servers.all(|server| !server.options.ssl && !versions::needs_translation(bind, server))
 }
 
 /// Returns true if the pool `writes` can also serve the requests for the pool `reads`.
@@ -190,25 +191,26 @@ pub(super) fn set_mode(
     notes: &mut Notes,
 ) {
     let all = [backends, &[frontend]].concat();
-    let gains_header = choice.improves
-        && needs_forwarded_for(&all)
-        && is_plain_http(bind, backends)
-        && !checks_database(pool);
-    if choice.has_reads || gains_header {
+    let http_mode = (frontend.http_mode.as_ref()).or(backends[0].http_mode.as_ref());
+    let is_possible = is_plain_http(bind, backends) && !checks_database(pool);
+    let has_streams = is_possible && versions::use_http2(backends);
+    let gains_header = is_possible && needs_forwarded_for(&all);
+    versions::report(bind, backends, pool, notes);
+    if choice.has_reads || choice.improves && (gains_header || has_streams) {
         select(frontend, backends, service, notes);
         service.keys.reads = pool.reads;
         let reason = "mode = \"http\", which selects a server for each request. Unlike HAProxy, it \
                       repeats failed reads, and writes that a follower has refused";
         notes.info(service.line, "forwarding", reason);
     } else {
-        if let Some(mode) = frontend
-            .http_mode
-            .as_ref()
-            .or(backends[0].http_mode.as_ref())
-        {
+        if let Some(mode) = http_mode {
             let reason = "`lb` forwards connections, not requests: all requests of a connection go to \
                           one server, and without a server, clients get a RST instead of a page";
-            mode.warn_minor(reason, notes);
+            let fix = match has_streams {
+                true => ". To spread the calls of a gRPC channel, use `lb import --improve`",
+                false => "",
+            };
+            mode.warn_minor(format!("{reason}{fix}"), notes);
         }
         service.keys.idle_timeout = Some(frontend.idle_timeout(backends[0], notes));
     }

@@ -21,6 +21,7 @@ mod sockets;
 mod statistics;
 mod time;
 mod tracking;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -45,8 +45,10 @@ pub(super) struct ServerOptions {
     pub(super) disabled: bool,
     /// Clients' connections use TLS.
     pub(super) ssl: bool,
-    /// `proto` selects another protocol than HTTP/1.
-    pub(super) has_other_protocol: bool,
+    /// The value of `proto`, in lower case.
+    pub(super) protocol: Option<String>,
+    /// The value of `check-proto`, in lower case. Without it, checks use `protocol`.
+    pub(super) check_protocol: Option<String>,
     /// Health checks use TLS.
     pub(super) check_ssl: bool,
     pub(super) tls: Tls,
@@ -211,8 +213,9 @@ impl ServerOptions {
         let (time, number) = (parse_time(value), value.parse::<u32>().ok());
         let is = |word: &str| value.eq_ignore_ascii_case(word);
         self.has_id |= key == "id";
-        self.has_other_protocol |= key == "proto" && !is("h1");
         match key {
+            "proto" => self.protocol = Some(value.to_ascii_lowercase()),
+            "check-proto" => self.check_protocol = Some(value.to_ascii_lowercase()),
             "port" => self.port = value.parse().ok(),
             "agent-port" => self.agent_port = value.parse().ok(),
             "inter" => self.interval = time,
