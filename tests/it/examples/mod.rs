@@ -14,6 +14,7 @@ mod dialect;
 mod etcd;
 mod failover;
 mod galera;
+mod grpc;
 mod haproxy_comparison;
 mod haproxy_socket;
 mod imported;
