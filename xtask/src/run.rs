@@ -37,12 +37,15 @@ pub struct Options {
     #[arg(long)]
     release: bool,
     /// With a URL: which servers get the reads. Without it, the followers of a Raft service only get
-    /// them if they have /replica
+    /// them if they have /replica. With gRPC, `followers` makes NOT_SERVING mark a follower
     #[arg(long, requires = "url", value_name = "WORD", value_parser = ["followers", "leader"])]
     reads: Option<String>,
     /// With a URL: a further port, which selects a server for each HTTP request. The demo always has one
     #[arg(long, requires = "url", conflicts_with_all = ["config", "tour"], value_name = "PORT")]
     http: Option<NonZeroU16>,
+    /// With a raft:// URL: the service that is only SERVING on the leader, in gRPC's health service
+    #[arg(long, requires = "url", conflicts_with_all = ["config", "tour"], value_name = "NAME")]
+    grpc_service: Option<String>,
     /// Further options for `lb run`
     #[arg(last = true, requires = "cluster")]
     lb_options: Vec<OsString>,
@@ -195,6 +198,9 @@ impl Options {
         if let Some(port) = self.http {
             arguments.extend(["--http".into(), port.to_string().into()]);
         }
+        if let Some(name) = &self.grpc_service {
+            arguments.extend(["--grpc-service", name].map(OsString::from));
+        }
         if let Some(name) = &self.interface {
             arguments.extend(["--interface", name, "--prefer-xdp"].map(OsString::from));
         }
@@ -229,6 +235,10 @@ mod tests {
             arguments("raft://a --http 8080 --reads followers"),
             "run raft://a --reads followers --http 8080"
         );
+        assert_eq!(
+            arguments("raft://a --grpc-service kv.Leader"),
+            "run raft://a --grpc-service kv.Leader"
+        );
         assert_eq!(arguments("--config a.toml"), "run --config a.toml");
         for line in [
             "--interface eth0",
@@ -236,6 +246,7 @@ mod tests {
             "--tour raft://a",
             "--http 8080",
             "--tour --http 8080",
+            "--config a --grpc-service kv.Leader",
             "--config a --http 8080",
             "raft://a --http 0",
         ] {

@@ -68,6 +68,10 @@ pub enum CheckCause {
     NoRole,
     /// The server says that it does not lead, and has no way to say that it follows.
     NotLeader,
+    /// The check sends HTTP/1, and the port only speaks HTTP/2.
+    OnlyHttp2,
+    /// The gRPC server has no health service, or that does not know the service.
+    UnknownService,
 }
 
 impl CheckStatus {

@@ -511,6 +511,7 @@ pub struct CheckStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<CheckCause>,
     /// The status of the first HTTP response that has failed the check.
+    /// A gRPC server that denies leading has 503.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_status: Option<u16>,
     /// True if the check has passed at its own port, and the port for clients accepts no connection.

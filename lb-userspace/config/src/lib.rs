@@ -20,7 +20,8 @@ mod read;
 mod runtime;
 
 pub use base::name::{
-    NAME_LENGTH_MAX, PoolName, ServerName, ServiceName, check_interface_name, is_valid_name,
+    NAME_LENGTH_MAX, PoolName, ServerName, ServiceName, check_grpc_service, check_interface_name,
+    is_valid_name,
 };
 pub use base::{text, toml_text, word};
 pub use model::*;

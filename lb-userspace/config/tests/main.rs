@@ -2,6 +2,7 @@
 
 mod config_accepts;
 mod config_refusals;
+mod grpc;
 mod pods;
 mod proxy_paths;
 mod systems;

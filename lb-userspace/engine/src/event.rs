@@ -308,7 +308,8 @@ pub struct CheckReport {
     pub role: Option<RoleReport>,
     /// The identity in the answer.
     pub identity: Identity,
-    /// The status of the first HTTP response that has failed the check.
+    /// The status of the first HTTP response that has failed the check. A gRPC server that denies
+    /// leading with NOT_SERVING has 503.
     pub http_status: Option<u16>,
     /// When the check began. Watch messages that arrived after that may be newer than the answer.
     pub began: Instant,
@@ -332,6 +333,8 @@ impl CheckReport {
             .is_some_and(|report| report.role == Role::Unknown);
         match self.outcome {
             Outcome::ConnectFailed => Some(CheckCause::Network),
+            Outcome::OnlyHttp2 => Some(CheckCause::OnlyHttp2),
+            Outcome::UnknownService => Some(CheckCause::UnknownService),
             _ if self.only_check_port_refuses() => Some(CheckCause::OnlyCheckPort),
             Outcome::UnexpectedStatus | Outcome::UnexpectedContent
                 if self.only_denies_leading() =>
@@ -442,6 +445,10 @@ pub enum Outcome {
     AnswerTimeout,
     /// The answer violates the protocol or is incomplete.
     InvalidAnswer,
+    /// The server has answered a request of HTTP/1 with a frame of HTTP/2.
+    OnlyHttp2,
+    /// The gRPC server has no health service, or that does not know the service.
+    UnknownService,
     /// The server accepted the connection and closed it without an answer.
     Closed,
     /// This host could not check the server, for example because it has no free file descriptors.
@@ -468,9 +475,9 @@ impl Outcome {
             Self::TlsConnected => CheckCode::TlsConnected,
             Self::TlsFailed => CheckCode::TlsFailed,
             Self::TlsTimeout => CheckCode::TlsTimeout,
-            Self::UnexpectedStatus => CheckCode::UnexpectedStatus,
+            Self::UnexpectedStatus | Self::UnknownService => CheckCode::UnexpectedStatus,
             Self::AnswerTimeout => CheckCode::AnswerTimeout,
-            Self::UnexpectedContent | Self::InvalidAnswer | Self::Closed => {
+            Self::UnexpectedContent | Self::InvalidAnswer | Self::OnlyHttp2 | Self::Closed => {
                 CheckCode::UnexpectedAnswer
             }
             Self::NotChecked => CheckCode::NotChecked,
@@ -527,6 +534,8 @@ impl Outcome {
             | Self::UnexpectedContent
             | Self::AnswerTimeout
             | Self::InvalidAnswer
+            | Self::OnlyHttp2
+            | Self::UnknownService
             | Self::Closed => Some(Evidence::Failed),
             Self::NotChecked
             | Self::LoginRejected

@@ -65,7 +65,7 @@ pub(super) fn can_show_role(check: &CheckKind) -> bool {
     match check {
         CheckKind::Http { expect_status, .. } => expect_status.iter().any(|it| it.contains(200)),
         CheckKind::Tcp { expect, .. } => expect.is_some(),
-        CheckKind::Query { .. } => false,
+        CheckKind::Grpc { .. } | CheckKind::Query { .. } => false,
     }
 }
 

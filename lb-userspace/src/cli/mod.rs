@@ -17,6 +17,7 @@ mod flows;
 mod grants;
 mod handover;
 mod help;
+mod http2_ports;
 mod image;
 mod import;
 #[cfg(test)]

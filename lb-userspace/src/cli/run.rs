@@ -120,6 +120,12 @@ impl Arguments {
                     problems: problems.to_owned(),
                 });
             }
+            if self.access.grpc_service.is_some() {
+                let problems = "lb: --grpc-service needs a URL; in a file, write role.leader = { service = \"NAME\" }";
+                return Err(Failure::InvalidRequest {
+                    problems: problems.to_owned(),
+                });
+            }
             self.config.path = file.into();
         }
         let state_dir = self.state_dir.clone().or(self.run_dir.clone());

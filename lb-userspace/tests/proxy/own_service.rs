@@ -1,5 +1,6 @@
 //! The page "Your own Raft service": its contract, and its settings for other answers.
 
+mod grpc;
 mod http_option;
 
 use std::collections::BTreeSet;

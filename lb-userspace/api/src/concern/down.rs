@@ -117,6 +117,17 @@ impl Failure<'_> {
                 "Connections to {address} fail in the network: check the routes and the firewalls."
             );
         }
+        if check.cause == Some(CheckCause::OnlyHttp2) {
+            return format!(
+                "Only HTTP/2 is spoken at {address}, and the check sends HTTP/1. For gRPC, set \
+                 `type = \"grpc\"` in the check, or give `lb run URL` the option `--grpc-service`."
+            );
+        }
+        if check.cause == Some(CheckCause::UnknownService) {
+            return "It speaks gRPC, but reports no health for this service: add grpc.health.v1 to \
+                    the server, or correct `service` in the check or the role."
+                .to_owned();
+        }
         if check.http_status == Some(404) {
             let fix = advice
                 .unknown_path

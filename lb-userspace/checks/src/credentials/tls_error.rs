@@ -94,6 +94,10 @@ fn explain_alert(alert: AlertDescription) -> String {
         AlertDescription::UnrecognisedName => {
             "it has no certificate for this name: check `server_name` in tls".to_owned()
         }
+        AlertDescription::NoApplicationProtocol => {
+            "it does not speak the protocol of the check: only `type = \"grpc\"` uses HTTP/2"
+                .to_owned()
+        }
         alert => format!("it rejected the handshake: {alert:?}"),
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::connect::{Purpose, connect_in_time, explain_error};
 use super::database::{Database, mysql};
+use super::grpc::{self, Channel};
 use super::http::{KeptConnection, Request, RequestError, Session, Usage};
 use super::peer::Peer;
 use super::stream::Stream;
@@ -70,6 +71,18 @@ impl CheckSettings {
         }
     }
 
+    /// Returns the result for a server that has closed the connection without an answer. With TLS, gRPC
+    /// servers do that if the client has not asked for HTTP/2.
+    fn explain_closing(&self, error: &RequestError) -> CheckResult {
+        let is_https =
+            self.check.tls.is_some() && matches!(self.check.kind, CheckKind::Http { .. });
+        let hint = match is_https && !self.has_passed.load(Relaxed) {
+            true => ": if it only speaks HTTP/2, as gRPC does, set `type = \"grpc\"` and `tls`",
+            false => "",
+        };
+        (Outcome::Closed, format!("{error}{hint}"))
+    }
+
     /// Returns the result for a failure that only shows that the server has begun to turn the checks
     /// away. The status of a path that the operator tests is the server's answer, as for HAProxy.
     fn as_rejection(
@@ -119,7 +132,7 @@ pub struct Check {
     service_address: Option<SocketAddr>,
     /// The connection to a database, which stays open between checks.
     database: Option<Arc<Database>>,
-    /// The connection of an HTTP check, if it may stay open between checks.
+    /// The connection of an HTTP or gRPC check, if it may stay open between checks.
     kept: Option<Arc<KeptConnection>>,
     /// True if that connection also stays open after an answer that fails the check.
     expects_failures: bool,
@@ -429,13 +442,17 @@ impl Check {
                 return Box::pin(self.check_database(deadline, (query, expect.as_ref()), found))
                     .await;
             }
+            CheckKind::Grpc { service } => {
+                return Box::pin(self.check_grpc(service.as_deref(), deadline, found)).await;
+            }
             _ if self.settings.check.tls.is_some() => Purpose::Request,
             CheckKind::Tcp { expect: None, .. } => Purpose::ProbePort,
             CheckKind::Tcp { send, .. } if send.is_empty() => Purpose::Listen,
             CheckKind::Tcp { .. } | CheckKind::Http { .. } => Purpose::Request,
         };
         if let Some(connection) = self.kept.as_ref().and_then(|kept| kept.take()) {
-            return Box::pin(self.exchange_on_kept(connection, deadline, found)).await;
+            let exchange = Box::pin(self.exchange_in_time(connection, deadline, found));
+            return Box::pin(self.exchange_on_kept(exchange, deadline)).await;
         }
         let stream = match self.connect(self.server.address, purpose, deadline).await {
             Ok(stream) => stream,
@@ -444,29 +461,90 @@ impl Check {
         if purpose == Purpose::ProbePort {
             return (Outcome::Connected, String::new());
         }
-        let stream = match timeout_at(deadline, self.server.start_tls(stream)).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return explain_error(&error),
-            Err(_) => {
-                let detail = format!("no TLS handshake within {:?}", self.settings.check.timeout);
-                return (Outcome::TlsTimeout, detail);
-            }
+        let stream = match self.start_tls(stream, deadline).await {
+            Ok(stream) => stream,
+            Err(result) => return result,
         };
         self.exchange_in_time((stream, Usage::first()), deadline, found)
             .await
     }
 
-    /// Like [`Self::exchange_in_time`], but also notices that the server takes no new connection.
-    async fn exchange_on_kept(
+    async fn start_tls(&self, stream: TcpStream, deadline: Instant) -> Result<Stream, CheckResult> {
+        match timeout_at(deadline, self.server.start_tls(stream)).await {
+            Ok(stream) => stream.map_err(|error| explain_error(&error)),
+            Err(_) => {
+                let detail = format!("no TLS handshake within {:?}", self.settings.check.timeout);
+                Err((Outcome::TlsTimeout, detail))
+            }
+        }
+    }
+
+    /// Calls gRPC's health service, on the kept connection if there is one.
+    async fn check_grpc(
         &self,
-        connection: (Stream, Usage),
+        service: Option<&str>,
         deadline: Instant,
         found: &mut Findings,
+    ) -> CheckResult {
+        if let Some(kept) = self.kept.as_ref().and_then(|kept| kept.take_channel()) {
+            let calls = self.call_in_time(kept, service, deadline, found);
+            let result = self.exchange_on_kept(calls, deadline).await;
+            // A server may send GOAWAY, or close an idle connection, at any time.
+            if result.0 != Outcome::Closed {
+                return result;
+            }
+        }
+        let open = async {
+            let stream = self.connect(self.server.address, Purpose::Request, deadline);
+            self.start_tls(stream.await?, deadline).await
+        };
+        match open.await {
+            Ok(stream) => {
+                let channel = (Channel::new(stream), Usage::first());
+                self.call_in_time(channel, service, deadline, found).await
+            }
+            Err(result) => result,
+        }
+    }
+
+    /// Runs the calls of a gRPC check until the deadline, and keeps the connection if that is allowed.
+    async fn call_in_time(
+        &self,
+        (mut channel, usage): (Channel, Usage),
+        service: Option<&str>,
+        deadline: Instant,
+        found: &mut Findings,
+    ) -> CheckResult {
+        let CheckSettings { check, role, .. } = &*self.settings;
+        let calls = grpc::run(&self.server, (service, role.as_ref()), &mut channel, found);
+        let result = match timeout_at(deadline, calls).await {
+            Ok(Ok(result)) => {
+                let may_keep = usage.allows_another(check.interval);
+                if let Some(kept) = self.kept.as_ref().filter(|_| may_keep) {
+                    channel.limit_silence(check.timeout / 2);
+                    kept.keep_channel(channel, usage);
+                }
+                return result;
+            }
+            Ok(Err(result)) => result,
+            Err(_) => self.answer_timeout(&channel.foreign_answer().unwrap_or_default()),
+        };
+        match channel.foreign_answer() {
+            Some(answer_start) => self.settings.add_tls_hint(result, &answer_start),
+            None => result,
+        }
+    }
+
+    /// Awaits an `exchange` on a kept connection, and notices that the server takes no new connection.
+    async fn exchange_on_kept(
+        &self,
+        exchange: impl Future<Output = CheckResult>,
+        deadline: Instant,
     ) -> CheckResult {
         let mut unreachable = pin!(self.wait_until_unreachable(deadline));
         tokio::select! {
             biased;
-            result = self.exchange_in_time(connection, deadline, found) => match result.0 {
+            result = exchange => match result.0 {
                 // Both can have the same deadline.
                 Outcome::AnswerTimeout => unreachable.now_or_never().unwrap_or(result),
                 _ => result,
@@ -490,11 +568,15 @@ impl Check {
             Ok(Err(RequestError::Connect(error))) => explain_error(&error),
             Ok(Err(error @ RequestError::NoAnswer(_))) => match error.tls_error() {
                 Some(why) => (Outcome::TlsFailed, why),
-                None => (Outcome::Closed, error.to_string()),
+                None => self.settings.explain_closing(&error),
             },
             Ok(Err(
                 error @ (RequestError::LoginRejected(_) | RequestError::CertificateHasName),
             )) => (Outcome::LoginRejected, error.to_string()),
+            Ok(Err(error @ RequestError::OnlyHttp2)) => (
+                Outcome::OnlyHttp2,
+                format!("{error}: set `type = \"grpc\"`"),
+            ),
             Ok(Err(error @ RequestError::NoToken(_))) => {
                 (Outcome::UnexpectedStatus, error.to_string())
             }
@@ -542,7 +624,9 @@ impl Check {
                 self.check_tcp(stream, deadline, (send, expect), found, answer_start)
                     .await
             }
-            CheckKind::Tcp { expect: None, .. } | CheckKind::Query { .. } => {
+            CheckKind::Tcp { expect: None, .. }
+            | CheckKind::Grpc { .. }
+            | CheckKind::Query { .. } => {
                 close::close(stream);
                 Ok((Outcome::TlsConnected, String::new()))
             }

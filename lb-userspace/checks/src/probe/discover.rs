@@ -36,6 +36,7 @@ impl MemberListRequest {
         let (discover, mut peer) = (pool.discover.clone()?, peer.clone());
         peer.address
             .set_port(discover.port.unwrap_or(peer.address.port()));
+        peer.uses_http2 = false;
         Some(Self {
             discover,
             check: pool.check.clone(),

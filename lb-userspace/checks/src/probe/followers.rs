@@ -1,4 +1,4 @@
-//! Decides what becomes of a Raft node that answers its HTTP check, but neither leads nor passes the
+//! Decides what becomes of a Raft node that answers its HTTP or gRPC check, but neither leads nor passes the
 //! test for replicas.
 
 use lb_config::{Evidence, RoleCheck, RoleSource};
@@ -7,7 +7,7 @@ use lb_engine::{Outcome, Role};
 use super::check::{CheckResult, Findings};
 
 /// The status with which a healthy node says that it is not the leader, or knows none.
-const UNAVAILABLE: u16 = 503;
+pub const UNAVAILABLE: u16 = 503;
 
 /// Returns the result of the check, in which such a node is a replica, the last resort, or has failed.
 /// `result` is that of the request for the role.
@@ -18,7 +18,10 @@ pub fn classify(check: &RoleCheck, result: CheckResult, found: &mut Findings) ->
     let (Some(status), Some(report)) = (status, &mut found.role) else {
         return found.conclude(result);
     };
-    let has_follower_status = check.is_follower_status(status);
+    let has_follower_status = match check.uses_grpc() {
+        true => check.has_follower_status(),
+        false => check.is_follower_status(status),
+    };
     if report.may_follow && has_follower_status {
         // It may be a candidate, whose term must not depose a leader.
         (report.role, report.term) = (Role::Replica, None);

@@ -18,16 +18,18 @@ use hyper::header::{
 use hyper::{HeaderMap, Method, StatusCode};
 pub use kept::{KeptConnection, Usage};
 use lb_config::RoleRequest;
+use lb_engine::Outcome;
 use response::{HEADERS_MAX, ResponseReader};
 use rustix::net::sockopt::set_tcp_user_timeout;
 use thiserror::Error;
 pub use token::Token;
 use tokio::time::timeout;
 
-use super::close;
+use super::check::CheckResult;
 use super::connect::{Purpose, explain_error, send_request, write_request};
 use super::peer::Peer;
 use super::stream::Stream;
+use super::{close, grpc};
 use crate::credentials::explain_tls_error;
 
 /// Maximum size of the response header in bytes.
@@ -60,6 +62,9 @@ pub enum RequestError {
     /// The answer is not valid HTTP.
     #[error("the answer is not HTTP")]
     NotHttp,
+    /// The answer is a frame of HTTP/2.
+    #[error("the port only speaks HTTP/2, as gRPC does")]
+    OnlyHttp2,
     /// The server does not accept the pool's `login`.
     #[error("login rejected ({0}); correct `login`, or the permissions of its user or token")]
     LoginRejected(String),
@@ -150,12 +155,24 @@ impl Response {
 /// # Errors
 /// The reason why there is no response. The caller has to set a timeout.
 pub async fn send_single(peer: &Peer, request: Request<'_>) -> Result<Response, String> {
+    try_single(peer, request).await.map_err(|(_, why)| why)
+}
+
+/// Like [`send_single`], but an error also has an outcome.
+///
+/// # Errors
+/// The result that a check would have.
+pub async fn try_single(peer: &Peer, request: Request<'_>) -> Result<Response, CheckResult> {
     let stream = peer.connect(Purpose::Request).await;
-    let stream = stream.map_err(|error| explain_error(&error).1)?;
+    let stream = stream.map_err(|error| explain_error(&error))?;
     let mut answer_start = Vec::new();
     let mut session = Session::new(peer, stream, &mut answer_start);
     let answer = session.send(request).await;
-    answer.map_err(|error| error.tls_error().unwrap_or_else(|| error.to_string()))
+    answer.map_err(|error| match (error.tls_error(), error) {
+        (Some(why), _) => (Outcome::TlsFailed, why),
+        (None, error @ RequestError::OnlyHttp2) => (Outcome::OnlyHttp2, error.to_string()),
+        (None, error) => (Outcome::InvalidAnswer, error.to_string()),
+    })
 }
 
 /// Several requests to one server.
@@ -282,7 +299,13 @@ impl<'a> Session<'a> {
             false => send_request(&mut stream, &request).await,
         }
         let mut reader = ResponseReader::start(&mut stream, self.answer_start).await?;
-        let (mut head, framing) = reader.read_head(check_request.method).await?;
+        let (mut head, framing) = match reader.read_head(check_request.method).await {
+            Ok(head) => head,
+            Err(_) if grpc::starts_with_frame(self.answer_start) => {
+                return Err(RequestError::OnlyHttp2);
+            }
+            Err(error) => return Err(error),
+        };
         let body = match check_request.needs_body {
             true => Some(reader.read_body(framing).await?),
             false => timeout(SPARE_BODY_TIME, reader.read_body(framing))

@@ -102,7 +102,7 @@ async fn check_path_and_role(
             )
             .await?
         }
-        RoleSource::Answer { page: None, .. } => return Ok(result),
+        RoleSource::Answer { page: None, .. } | RoleSource::Services { .. } => return Ok(result),
     };
     let (outcome, detail) = followers::classify(check, (outcome, detail), found);
     if let Some(report) = found

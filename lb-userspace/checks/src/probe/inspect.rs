@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lb_config::{Pool, Server, Snat};
-use lb_engine::CheckReport;
+use lb_engine::{CheckReport, Outcome};
 use serde_json::Value as Json;
 use tokio::time::{Instant, timeout};
 
 use super::check::{Check, CheckSettings};
 use super::connect::{Purpose, SourcePorts, connect_in_time};
 use super::discover::MemberListRequest;
-use super::http::{Request, send_single};
+use super::http::{Request, send_single, try_single};
 use super::peer::{Peer, PoolCredentials};
 
 /// The response to an HTTP request.
@@ -65,6 +65,16 @@ impl Inspector {
             encoding_problem: answer.encoding_problem(&self.peer),
             body: answer.body,
         })
+    }
+
+    /// Sends a GET request to the check port, and returns the status. The caller has to set a timeout,
+    /// and the pool must have no secrets, because the server is not recognized first.
+    ///
+    /// # Errors
+    /// The outcome, and the reason why there is no response.
+    pub async fn status(&self, path: &str) -> Result<u16, (Outcome, String)> {
+        let answer = try_single(&self.peer, Request::get(path)).await?;
+        Ok(answer.status.as_u16())
     }
 
     /// Returns the start of a text of the server, on one line and without the secrets of the pool.

@@ -3,6 +3,7 @@
 //! - `check`: one health check of one server. A connection that hangs does not affect the next
 //!   check.
 //! - `database`: checks that log in to a database.
+//! - `grpc`: checks that call gRPC's health service.
 //! - `inspect`: a single check outside of the agent, for `lb init`.
 //! - `interpret`: the results for given answers, for the simulator.
 //! - `scheduler` and `schedule`: when each server is checked. This is every `interval`, or every
@@ -31,6 +32,7 @@ mod connect;
 mod database;
 mod discover;
 mod followers;
+mod grpc;
 mod http;
 mod http_check;
 mod identity;

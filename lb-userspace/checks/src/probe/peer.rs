@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use lb_config::{ParsedResponse, Pool, ProxyVersion, Secrets, Sender, Server};
+use lb_config::{CheckKind, ParsedResponse, Pool, ProxyVersion, Secrets, Sender, Server};
 use lb_engine::CheckReport;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
@@ -62,6 +62,7 @@ impl PoolCredentials {
         let (address, files) = (server.check_address, self.checks.as_ref());
         Peer {
             send_proxy: pool.check_proxy_version(server),
+            uses_http2: matches!(pool.check.kind, CheckKind::Grpc { .. }),
             recognition: Recognition::new(pool, server, ports).map(Arc::new),
             token: (pool.check.login_path.clone())
                 .zip(
@@ -96,6 +97,8 @@ pub struct Peer {
     pub ports: SourcePorts,
     /// The header of the PROXY protocol with which connections begin.
     pub send_proxy: Option<ProxyVersion>,
+    /// True if a TLS handshake asks for HTTP/2.
+    pub uses_http2: bool,
     /// `None` if the server gets the secrets without being recognized first.
     pub recognition: Option<Arc<Recognition>>,
     token: Option<Arc<Token>>,
@@ -168,6 +171,7 @@ impl Peer {
             address,
             ports,
             send_proxy: None,
+            uses_http2: false,
             recognition: None,
             token: None,
             security,
@@ -184,6 +188,7 @@ impl Peer {
             address,
             ports: SourcePorts::outside(&(1024..=32_767)),
             send_proxy: None,
+            uses_http2: false,
             recognition: None,
             token: None,
             security: None,
@@ -253,8 +258,11 @@ impl Peer {
         };
         let name = security.name.clone();
         let name = name.ok_or_else(|| io::Error::other("server_name is not a host name"))?;
+        let protocols = Vec::from_iter(self.uses_http2.then(|| b"h2".to_vec()));
+        let connector = TlsConnector::from(config);
         // Boxed, because this future is large, and would be copied for each check without TLS.
-        match Box::pin(TlsConnector::from(config).connect(name.clone(), stream)).await {
+        let handshake = Box::pin(connector.with_alpn(protocols).connect(name.clone(), stream));
+        match handshake.await {
             Ok(stream) => {
                 let connection = stream.get_ref().1;
                 let verified = match &credentials.late_verifier {

@@ -72,7 +72,12 @@ impl Recognition {
     /// Notes the outcome of a check with secrets. If the server is gone, the next program at its
     /// address may be another one.
     pub fn record(&self, outcome: Outcome) {
-        if is_absent(outcome) || matches!(outcome, Outcome::Closed | Outcome::InvalidAnswer) {
+        if is_absent(outcome)
+            || matches!(
+                outcome,
+                Outcome::Closed | Outcome::InvalidAnswer | Outcome::OnlyHttp2
+            )
+        {
             self.is_recognized.store(false, Ordering::Relaxed);
         }
     }
@@ -103,7 +108,9 @@ fn sends_secret_unasked(pool: &Pool) -> bool {
         words.any(|word| word.eq_ignore_ascii_case(b"AUTH"))
     };
     match &check.kind {
-        CheckKind::Http { .. } => check.login.is_some() || check.headers.iter().any(is_secret),
+        CheckKind::Http { .. } | CheckKind::Grpc { .. } => {
+            check.login.is_some() || check.headers.iter().any(is_secret)
+        }
         CheckKind::Query {
             protocol: Protocol::Redis,
             query,
@@ -129,7 +136,10 @@ fn without_secrets(pool: &Pool) -> Pool {
     let mut pool = pool.clone();
     pool.check.login = None;
     pool.check.headers.retain(|header| !is_secret(header));
-    if !matches!(pool.check.kind, CheckKind::Http { .. }) {
+    if !matches!(
+        pool.check.kind,
+        CheckKind::Http { .. } | CheckKind::Grpc { .. }
+    ) {
         pool.check.kind = CheckKind::Query {
             protocol: Protocol::Redis,
             query: vec!["INFO replication".to_owned()],

@@ -51,7 +51,7 @@ impl SentinelWatch {
     pub fn new(pool: &Pool, peer: &Peer, hosts: &MemberHosts) -> Option<Self> {
         let send = match &pool.check.kind {
             CheckKind::Tcp { send, .. } => send.clone(),
-            CheckKind::Http { .. } | CheckKind::Query { .. } => Vec::new(),
+            CheckKind::Http { .. } | CheckKind::Grpc { .. } | CheckKind::Query { .. } => Vec::new(),
         };
         Some(Self {
             peer: peer.clone(),

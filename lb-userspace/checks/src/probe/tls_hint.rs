@@ -17,6 +17,7 @@ pub fn add_tls_hint(
 ) -> CheckResult {
     let (key, sends_request) = match kind {
         CheckKind::Http { .. } => ("`type = \"https\"`", true),
+        CheckKind::Grpc { .. } => ("`tls = true`", true),
         CheckKind::Tcp { send, .. } => ("`tls = true`", !send.is_empty()),
         CheckKind::Query { protocol, .. } => ("`tls = true`", !protocol.negotiates_tls()),
     };

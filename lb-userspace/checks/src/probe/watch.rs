@@ -155,11 +155,13 @@ impl Watch {
         let json = serde_json::from_slice(line).ok()?;
         let answer = self.peer.with_json(line, json);
         let role = match &self.check.source {
-            RoleSource::Paths { .. } => match answer.field("role")?.as_str()? {
-                "leader" => Role::Leader,
-                "replica" => Role::Replica,
-                _ => Role::Unknown,
-            },
+            RoleSource::Paths { .. } | RoleSource::Services { .. } => {
+                match answer.field("role")?.as_str()? {
+                    "leader" => Role::Leader,
+                    "replica" => Role::Replica,
+                    _ => Role::Unknown,
+                }
+            }
             RoleSource::Answer {
                 leader, replica, ..
             } => role_report::find_role(&self.check, (leader, replica.as_ref()), &answer),

@@ -86,6 +86,21 @@ pub(crate) fn check_name(text: &str) -> Result<&str, String> {
     ))
 }
 
+/// Checks the name of a service in gRPC's health service. A server can register any name there, but
+/// one that starts with a slash is far more likely a path or a method.
+///
+/// # Errors
+/// The reason why `text` is invalid, and how to fix it.
+pub fn check_grpc_service(text: &str) -> Result<String, String> {
+    if text.starts_with('/') || text.contains(char::is_control) {
+        return Err(format!(
+            "{text:?} is not the name of a gRPC service; write for example \"kv.Store\", or \"\" for \
+             the whole server"
+        ));
+    }
+    Ok(text.to_owned())
+}
+
 /// Checks the name of a network interface, with the rules of the kernel (`dev_valid_name`).
 pub fn check_interface_name(text: &str) -> Result<&str, String> {
     let is_invalid = |found: char| found == '/' || found == ':' || found.is_whitespace();

@@ -41,7 +41,7 @@ pub struct Check {
     pub alive_path: Option<String>,
     /// The HTTP path that exchanges the login for a token, as in etcd.
     pub login_path: Option<String>,
-    /// True if an HTTP check keeps its connection for the next few checks.
+    /// True if an HTTP or gRPC check keeps its connection for the next few checks.
     pub keep_alive: bool,
     /// Whether checks begin with a header of the PROXY protocol. For the default, see
     /// [`Pool::check_proxy_version`](super::Pool::check_proxy_version).
@@ -106,6 +106,8 @@ impl Check {
     /// Returns a check of this kind with default settings.
     pub fn with_defaults(kind: CheckKind) -> Self {
         Self {
+            // Unlike a script that answers HTTP, each gRPC server serves other clients meanwhile.
+            keep_alive: matches!(kind, CheckKind::Grpc { .. }),
             kind,
             tls: None,
             headers: Vec::new(),
@@ -116,7 +118,6 @@ impl Check {
             alive_path: None,
             login_path: None,
             last_resort_path: None,
-            keep_alive: false,
             send_proxy: None,
             interval: Self::INTERVAL,
             fast_interval: Self::default_fast_interval(Self::INTERVAL),
@@ -203,6 +204,12 @@ pub enum CheckKind {
         /// A condition on the JSON in the body.
         json: Option<JsonTest>,
     },
+    /// The server is SERVING in gRPC's health service, `grpc.health.v1`.
+    Grpc {
+        /// The service to ask for; the empty name stands for the whole server. If it is `None`, the
+        /// check only asks for the role.
+        service: Option<String>,
+    },
     /// The server answers queries in its own protocol, after a login if it needs one.
     #[serde(untagged)]
     Query {
@@ -225,6 +232,8 @@ words! {
         Http = "http",
         /// The port answers an HTTPS request.
         Https = "https",
+        /// The port answers a call of gRPC's health service.
+        Grpc = "grpc",
         /// PostgreSQL answers a query.
         Postgresql = "postgresql",
         /// MySQL or MariaDB answers a query.
@@ -245,7 +254,7 @@ impl CheckType {
     /// Returns the protocol of a check that sends queries.
     pub const fn protocol(self) -> Option<Protocol> {
         match self {
-            Self::Tcp | Self::Http | Self::Https => None,
+            Self::Tcp | Self::Http | Self::Https | Self::Grpc => None,
             Self::Postgresql => Some(Protocol::Postgresql),
             Self::Mysql => Some(Protocol::Mysql),
             Self::Redis => Some(Protocol::Redis),
@@ -295,7 +304,7 @@ impl CheckKind {
     pub const fn protocol(&self) -> Option<Protocol> {
         match self {
             Self::Query { protocol, .. } => Some(*protocol),
-            Self::Tcp { .. } | Self::Http { .. } => None,
+            Self::Tcp { .. } | Self::Http { .. } | Self::Grpc { .. } => None,
         }
     }
 

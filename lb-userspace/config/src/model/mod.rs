@@ -58,7 +58,10 @@ pub use policy::{
     RejectAction, Route, SourceLimits,
 };
 pub use pool::{DnsAnswers, Drain, Origin, Pool, ProxyVersion, Server};
-pub use role::{Evidence, ReplicaTest, RoleCheck, RolePage, RoleRequest, RoleSource, Sentinel};
+pub use role::{
+    Evidence, FollowerStatus, GrpcService, ReplicaTest, RoleCheck, RolePage, RoleRequest,
+    RoleSource, Sentinel,
+};
 pub use secrets::Secrets;
 pub use service::{Pause, QuietTime, RULES_MAX, Service, ServiceKeys};
 pub use sessions::{SessionState, Sessions};

@@ -130,7 +130,7 @@ fn server_rows(pool: &Pool) -> Value {
 fn remove_unsupported_keys(table: &mut Table) {
     let has = |key: &str, text: &str| table.get(key).and_then(Value::as_str) == Some(text);
     let has_path = table.contains_key("path");
-    let is_http = has("type", "http");
+    let can_keep_connection = has("type", "http") || has("type", "grpc");
     let counts_errors = has("observe", "layer4");
     let uses_one_server = has("algorithm", "first");
     let reads_requests = has("mode", "http");
@@ -138,7 +138,7 @@ fn remove_unsupported_keys(table: &mut Table) {
         // Pools and services can have the same names as these keys.
         _ if value.is_table() => true,
         "method" | "expect_status" => has_path,
-        "keep_alive" => is_http,
+        "keep_alive" => can_keep_connection,
         "error_limit" | "error_window" | "open_time" => counts_errors,
         "forwarded_for" => reads_requests,
         "failback" => uses_one_server,

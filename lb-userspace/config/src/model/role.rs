@@ -34,6 +34,7 @@ pub struct RoleCheck {
     pub source: RoleSource,
     /// The statuses with which a healthy follower answers the request for its role. If there are any, a
     /// replica that meets a condition needs one of them. Without a test for replicas, one is enough.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub follower_status: Vec<StatusRange>,
     /// What stands behind a claim to lead.
     pub evidence: Evidence,
@@ -85,7 +86,23 @@ impl RoleCheck {
         match &self.source {
             RoleSource::Paths { replica, .. } => replica.is_some(),
             RoleSource::Answer { replica, .. } => replica.is_some(),
+            RoleSource::Services { replica, .. } => replica.is_some(),
         }
+    }
+
+    /// Returns true if the key `follower_status` is set.
+    pub const fn has_follower_status(&self) -> bool {
+        match &self.source {
+            RoleSource::Services {
+                follower_status, ..
+            } => follower_status.is_some(),
+            _ => !self.follower_status.is_empty(),
+        }
+    }
+
+    /// Returns true if gRPC's health service reports the role.
+    pub const fn uses_grpc(&self) -> bool {
+        matches!(self.source, RoleSource::Services { .. })
     }
 
     /// Returns true if `follower_status` has this status.
@@ -169,6 +186,30 @@ pub enum RoleSource {
         /// The condition for a replica.
         replica: Option<Condition>,
     },
+    /// One service of gRPC's health service for each role.
+    Services {
+        /// Is SERVING if the server is the leader.
+        leader: GrpcService,
+        /// Is SERVING if the server can serve reads.
+        replica: Option<GrpcService>,
+        /// The status of the leader's service on a healthy follower.
+        follower_status: Option<FollowerStatus>,
+    },
+}
+
+/// A service that is SERVING if the server has the role.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct GrpcService {
+    /// Its name. The empty name stands for the whole server.
+    pub service: String,
+}
+
+words! {
+    /// The values of `follower_status` with a gRPC check.
+    pub enum FollowerStatus {
+        /// The server knows the service, and does not offer it now.
+        NotServing = "NOT_SERVING",
+    }
 }
 
 /// The HTTP request for the role.

@@ -57,6 +57,7 @@ impl Secrets {
         match &pool.check.kind {
             CheckKind::Tcp { send, .. } => secrets.add_words(send),
             CheckKind::Http { path, .. } => paths.extend(path),
+            CheckKind::Grpc { .. } => {}
             CheckKind::Query { query, .. } => {
                 for password in query.iter().flat_map(|query| find_passwords(query)) {
                     secrets.add_words(password.as_str().as_bytes());
@@ -84,7 +85,7 @@ impl Secrets {
                 paths.push(&page.path);
                 secrets.add_body(page);
             }
-            Some(RoleSource::Answer { page: None, .. }) | None => {}
+            Some(RoleSource::Answer { page: None, .. } | RoleSource::Services { .. }) | None => {}
         }
         for parameter in paths.into_iter().flat_map(|path| parameters(path)) {
             if let Some(value) = secret_value(parameter) {

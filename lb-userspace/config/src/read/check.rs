@@ -9,6 +9,7 @@ use toml::de::DeValue;
 use super::condition::{read_condition, read_json_test, read_pattern};
 use super::credentials::{read_headers, read_tls};
 use super::pool::RoleTable;
+use crate::base::name::check_grpc_service;
 use crate::model::{
     AgentCheck, Breaker, Check, CheckKind, CheckType, Condition, Method, Observe, Protocol,
     StatusRange, Tls,
@@ -44,8 +45,13 @@ pub(super) fn read(mut fields: Fields<'_>, role_key: RoleTable) -> Check {
     let protocol = check_type.and_then(CheckType::protocol);
     let kind = match protocol {
         Some(protocol) => read_query_kind(&mut fields, protocol),
+        None if check_type == Some(CheckType::Grpc) => read_grpc_kind(&mut fields, role_key),
         None => read_kind(&mut fields, check_type, role_key),
     };
+    match check_type {
+        Some(CheckType::Grpc) | None => _ = fields.value("service"),
+        Some(_) => fields.report_unsupported_keys(&["service"], NEEDS_GRPC),
+    }
     let tls = read_check_tls(&mut fields, check_type);
     if !protocol.is_some_and(Protocol::negotiates_tls) {
         report_optional_tls(&mut fields, "tls");
@@ -67,6 +73,11 @@ pub(super) fn read(mut fields: Fields<'_>, role_key: RoleTable) -> Check {
             check.login_path = fields.read("login_path", value::path);
             check.last_resort_path = fields.read("last_resort_path", value::path);
             fields.set("keep_alive", value::boolean, &mut check.keep_alive);
+        }
+        CheckKind::Grpc { .. } => {
+            fields.set("keep_alive", value::boolean, &mut check.keep_alive);
+            let keys = ["alive_path", "login_path", "last_resort_path"];
+            fields.report_unsupported_keys(&keys, "only for an http check; remove it");
         }
         _ => fields.report_unsupported_keys(
             &["alive_path", "login_path", "keep_alive", "last_resort_path"],
@@ -140,6 +151,29 @@ fn report_optional_tls(fields: &mut Fields<'_>, key: &'static str) {
         let reason = "required: only PostgreSQL and MySQL can decline TLS; remove it";
         fields.report(&required.span(), reason);
     }
+}
+
+/// The problem of `service` with a check of another type.
+const NEEDS_GRPC: &str = "only for a grpc check; remove it, or set type = \"grpc\"";
+
+fn read_grpc_kind(fields: &mut Fields<'_>, role_key: RoleTable) -> CheckKind {
+    let reason = "not allowed in a grpc check, which calls grpc.health.v1; remove it, or write \
+                  service = \"NAME\"";
+    let for_http = Vec::from_iter(HTTP_KEYS.into_iter().filter(|&key| key != "headers"));
+    fields.report_unsupported_keys(&for_http, reason);
+    fields.report_unsupported_keys(&TCP_KEYS, reason);
+    fields.report_unsupported_keys(&["query"], NEEDS_DATABASE);
+    let service = fields.read("service", parse_service);
+    // With roles, the whole server may only be SERVING on the leader.
+    let whole_server = (role_key == RoleTable::Absent).then(String::new);
+    CheckKind::Grpc {
+        service: service.or(whole_server),
+    }
+}
+
+/// Parses the name of a gRPC service.
+pub(super) fn parse_service(value: &DeValue<'_>) -> Result<String, String> {
+    check_grpc_service(value::text(value)?)
 }
 
 fn read_query_kind(fields: &mut Fields<'_>, protocol: Protocol) -> CheckKind {

@@ -380,7 +380,7 @@ fn check_route(key: &str, route: Option<&Spanned<Route>>, pool: &ParsedPool, pro
                 .pool
                 .role
                 .as_ref()
-                .is_some_and(|role| !role.finds_replicas() && role.follower_status.is_empty()) =>
+                .is_some_and(|role| !role.finds_replicas() && !role.has_follower_status()) =>
         {
             let reason = format!(
                 "{key}: \"replicas\" would never have a server; add replica to the pool's role, or \

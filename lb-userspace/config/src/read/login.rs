@@ -25,7 +25,7 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Login {
         fields.report_unsupported_keys(&["password"], reason);
     }
     match check.kind {
-        CheckKind::Http { .. } => check_http_login(&mut fields, &login),
+        CheckKind::Http { .. } | CheckKind::Grpc { .. } => check_http_login(&mut fields, &login),
         CheckKind::Query {
             protocol: Protocol::Postgresql | Protocol::Mysql,
             ..

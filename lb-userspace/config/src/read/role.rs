@@ -3,11 +3,12 @@
 use toml::Spanned;
 use toml::de::DeValue;
 
+use super::check::parse_service;
 use super::condition::{read_condition, read_extractor};
 use crate::base::name::check_name;
 use crate::model::{
-    Check, CheckKind, Evidence, Protocol, ReplicaTest, RoleCheck, RolePage, RoleRequest,
-    RoleSource, Sentinel,
+    Check, CheckKind, Evidence, FollowerStatus, GrpcService, Protocol, ReplicaTest, RoleCheck,
+    RolePage, RoleRequest, RoleSource, Sentinel,
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
@@ -16,14 +17,19 @@ const ONLY_FOR_REDIS: &str = "only for Redis; set type = \"redis\" in check";
 
 pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
     let leader = fields.required_value("leader", "leader = \"/primary\"");
+    let is_grpc = matches!(check.kind, CheckKind::Grpc { .. });
+    let leader = leader.filter(|_| !is_grpc);
     let leader = leader.and_then(|_| read_test(&mut fields, "leader"));
     let replica = match fields.value("replica") {
-        Some(_) => read_test(&mut fields, "replica").map(Some),
-        None => Some(None),
+        Some(_) if !is_grpc => read_test(&mut fields, "replica").map(Some),
+        _ => Some(None),
     };
     let path = fields.read("path", value::path);
     let post = fields.read("post", value::json_text);
-    let follower_status = fields.read("follower_status", value::status_ranges);
+    let follower_status = match is_grpc {
+        true => None,
+        false => fields.read("follower_status", value::status_ranges),
+    };
     let evidence = fields.read("evidence", value::word).unwrap_or_default();
     let disconnected = fields
         .table("disconnected", "disconnected")
@@ -36,10 +42,16 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
     let max_lag = fields.read("max_lag", value::number(RoleCheck::LAG_RANGE));
     let watch = fields.read("watch", value::path);
     let sentinel = fields.read("sentinel", parse_sentinel).flatten();
-    let source = leader.zip(replica).and_then(|tests| match check.kind {
-        CheckKind::Tcp { .. } | CheckKind::Query { .. } => answer_source(&mut fields, check, tests),
-        CheckKind::Http { .. } => http_source(&mut fields, tests, path, post),
-    });
+    let tests = leader.zip(replica);
+    let source = match check.kind {
+        CheckKind::Tcp { .. } | CheckKind::Query { .. } => {
+            tests.and_then(|tests| answer_source(&mut fields, check, tests))
+        }
+        CheckKind::Http { .. } => {
+            tests.and_then(|tests| http_source(&mut fields, tests, path, post))
+        }
+        CheckKind::Grpc { .. } => grpc_source(&mut fields),
+    };
     if let Some(source) = &source {
         check_follower_status(&mut fields, source, evidence);
     }
@@ -65,7 +77,7 @@ pub(super) fn read(mut fields: Fields<'_>, check: &Check) -> Option<RoleCheck> {
 /// primary. Its next claim would look like an election.
 fn check_follower_status(fields: &mut Fields<'_>, source: &RoleSource, evidence: Evidence) {
     let only_filters = match source {
-        RoleSource::Paths { .. } => false,
+        RoleSource::Paths { .. } | RoleSource::Services { .. } => false,
         // Without a page, the check sends no HTTP, which has been reported.
         RoleSource::Answer { page, replica, .. } => replica.is_some() || page.is_none(),
     };
@@ -85,6 +97,11 @@ pub(super) fn read_test(
     let test = match value.get_ref() {
         DeValue::Table(_) => {
             let mut table = fields.subtable(value, key)?;
+            if table.value("service").is_some() {
+                let reason = "only in role, with type = \"grpc\" in check; remove it";
+                table.report_unsupported_keys(&["service"], reason);
+                return None;
+            }
             let has_path = table.value("path").is_some();
             let path = table.read("path", value::path);
             let condition = read_condition(table)?;
@@ -193,6 +210,45 @@ fn http_source(
             None
         }
     }
+}
+
+fn grpc_source(fields: &mut Fields<'_>) -> Option<RoleSource> {
+    let reason = "not allowed with a grpc check; remove it";
+    fields.report_unsupported_keys(&["path", "post", "watch"], reason);
+    fields.report_unsupported_keys(&["sentinel"], ONLY_FOR_REDIS);
+    let follower_status = fields.read("follower_status", |value| {
+        let status = value::word::<FollowerStatus>(value);
+        status.map_err(|_| "a grpc check has no other status; write \"NOT_SERVING\"".to_owned())
+    });
+    let leader = read_service(fields, "leader")?;
+    let replica = read_service(fields, "replica");
+    if replica.as_ref() == Some(&leader) {
+        let reason = "the same as leader; name another service, or write follower_status = \
+                      \"NOT_SERVING\" instead";
+        fields.report_unsupported_keys(&["replica"], reason);
+    }
+    Some(RoleSource::Services {
+        leader,
+        replica,
+        follower_status,
+    })
+}
+
+/// Reads `key = { service = "NAME" }`.
+fn read_service(fields: &mut Fields<'_>, key: &'static str) -> Option<GrpcService> {
+    let value = fields.value(key)?;
+    if value.get_ref().get("service").is_none() {
+        let reason = format!(
+            "{key}: a grpc check asks which service is SERVING; write role.{key} = {{ service = \
+             \"NAME\" }}, with \"\" for the whole server"
+        );
+        fields.report(&value.span(), reason);
+        return None;
+    }
+    let mut table = fields.subtable(value, key)?;
+    let service = table.read("service", parse_service);
+    table.report_unknown_keys();
+    service.map(|service| GrpcService { service })
 }
 
 fn parse_sentinel(value: &DeValue<'_>) -> Result<Option<Sentinel>, String> {

@@ -2,7 +2,7 @@
 //! that their data is current.
 
 use lb_api::{Concern, Urgency};
-use lb_config::{Config, Route};
+use lb_config::{Config, RoleCheck, Route};
 
 use super::Pool;
 use super::member::Member;
@@ -36,6 +36,10 @@ impl Pool {
             return None;
         }
         let status = self.members.iter().find_map(unused_follower_status)?;
+        let (status, value) = match self.uses_grpc() {
+            true => ("NOT_SERVING".to_owned(), "\"NOT_SERVING\"".to_owned()),
+            false => (status.to_string(), status.to_string()),
+        };
         Some(Concern {
             urgency: Urgency::Note,
             what: format!(
@@ -43,12 +47,12 @@ impl Pool {
                 self.name
             ),
             mend: format!(
-                "If they can serve reads, which may then be stale, add `role.follower_status = {status}` \
-                 to the pool; if it has the table [pool.{}.role], add `follower_status = {status}` there. \
+                "If they can serve reads, which may then be stale, add `role.follower_status = {value}` \
+                 to the pool; if it has the table [pool.{}.role], add `follower_status = {value}` there. \
                  With `lb run URL`, add `--reads followers`. `role.replica` can test for more.",
                 self.name
             ),
-            manual: "start/own-service.md#reads".to_owned(),
+            manual: self.page_about_reads(),
         })
     }
 
@@ -58,18 +62,37 @@ impl Pool {
             .iter()
             .filter_map(|member| member.last_check.as_ref());
         checks.find(|(report, _)| report.presumes_replica())?;
+        let fix = match self.uses_grpc() {
+            true => {
+                "Let a second service be SERVING only on current followers, and write `replica = \
+                 { service = \"NAME\" }` in place of `follower_status`."
+            }
+            false => {
+                "Let only current followers answer GET /replica with status 200; if the pool has its \
+                 own `role.leader`, also run `lb init` again."
+            }
+        };
         Some(Concern {
             urgency: Urgency::Note,
             what: format!(
                 "A follower of {} that is cut off from its leader would go on serving old data.",
                 self.name
             ),
-            mend: "Nothing in its answers would show that. Let only current followers answer GET \
-                   /replica with status 200; if the pool has its own `role.leader`, also run \
-                   `lb init` again."
-                .to_owned(),
-            manual: "start/own-service.md#reads".to_owned(),
+            mend: format!("Nothing in its answers would show that. {fix}"),
+            manual: self.page_about_reads(),
         })
+    }
+
+    fn uses_grpc(&self) -> bool {
+        let role = self.settings.role.as_ref();
+        role.is_some_and(RoleCheck::uses_grpc)
+    }
+
+    fn page_about_reads(&self) -> String {
+        match self.uses_grpc() {
+            true => "guides/checks.md#grpc".to_owned(),
+            false => "start/own-service.md#reads".to_owned(),
+        }
     }
 }
 

@@ -25,7 +25,11 @@ pub(super) struct Approach {
 impl Approach {
     /// Returns an approach without a password or token, which accepts any certificate.
     pub fn anonymous(system: &'static System, tls: Option<bool>, target: &Target) -> Self {
-        let mut check = check_keys(system, tls, &AccessOptions::default());
+        let access = AccessOptions {
+            grpc_service: target.access.grpc_service.clone(),
+            ..AccessOptions::default()
+        };
+        let mut check = check_keys(system, tls, &access);
         if tls == Some(true) {
             let mut keys = certificate_keys(&target.access);
             keys.verify = Some(false);

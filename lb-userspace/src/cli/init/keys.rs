@@ -19,10 +19,14 @@ pub(super) fn asks_another_program(system: &System) -> bool {
 pub(super) fn check_keys(system: &System, tls: Option<bool>, access: &AccessOptions) -> Table {
     let mut check = Table::new();
     let mut set = |key: &str, value: Value| check.insert(key.to_owned(), value);
-    match (
-        system.check_type(),
-        tls.or(access.wants_tls().then_some(true)),
-    ) {
+    let check_type = match access.grpc_service {
+        Some(_) => {
+            set("type", "grpc".into());
+            CheckType::Grpc
+        }
+        None => system.check_type(),
+    };
+    match (check_type, tls.or(access.wants_tls().then_some(true))) {
         (CheckType::Http, Some(true)) => set("type", "https".into()),
         (CheckType::Https, Some(false)) => set("type", "http".into()),
         (CheckType::Http | CheckType::Https, _) | (_, None | Some(false)) => None,

@@ -44,7 +44,7 @@ use super::{ConfigFile, Failure};
 pub(super) struct Arguments {
     /// Servers of the cluster, as HOST or HOST:PORT; one is usually enough. SYSTEM://HOST skips the
     /// detection. For your own service, write raft://HOST:PORT,HOST:PORT/PATH with the page on which the
-    /// nodes show their role
+    /// nodes show their role; for gRPC, write no path
     #[arg(value_name = "HOST", required_unless_present = "keepalived")]
     hosts: Vec<String>,
     #[command(flatten)]
@@ -76,7 +76,7 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     let survey = survey.map_err(Failure::Problems)?;
     let system = survey.system();
     let path = target.path.as_deref().or(system.leader_path());
-    let pages = (path.filter(|_| system.is_generic())).map(|path| {
+    let pages = (path.filter(|_| system.is_generic() && survey.health.is_none())).map(|path| {
         runtime.block_on(ask::pages(
             &target,
             &survey,

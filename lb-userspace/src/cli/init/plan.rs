@@ -45,6 +45,8 @@ pub(super) struct PoolPlan {
 pub(super) struct Offers {
     /// For `check.path`.
     pub readiness_path: Option<&'static str>,
+    /// True if the clients speak gRPC, whose reads only `read_paths` can name.
+    pub read_paths: bool,
 }
 
 /// How the servers show their roles, as far as that differs from the system's defaults.

@@ -5,7 +5,7 @@ use std::path::{self, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use lb_config::secrets::hide_passwords;
-use lb_config::{Endpoint, Password, System};
+use lb_config::{Endpoint, Password, System, check_grpc_service};
 use percent_encoding::percent_decode_str;
 use toml::{Table, toml};
 
@@ -22,7 +22,7 @@ pub(in crate::cli) struct AccessOptions {
     /// server on this host has one of the two]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
     pub listen_port: Option<u16>,
-    /// A further port, for HTTP/1 without TLS: lb sends each write to the leader, and spreads the reads
+    /// A further port, for HTTP or gRPC without TLS: lb sends each write to the leader, and spreads the reads
     /// as --reads says, also on a connection that the client keeps
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub http: Option<u16>,
@@ -31,9 +31,13 @@ pub(in crate::cli) struct AccessOptions {
     #[arg(long, value_name = "NETWORK[,NETWORK…]", value_delimiter = ',')]
     pub allow: Vec<Clients>,
     /// Which servers get the reads. Those of followers can be stale [default: followers; but for `lb run
-    /// raft://…`, the leader unless the nodes have /replica]
+    /// raft://…`, the leader unless the nodes have /replica; for gRPC, the leader]
     #[arg(long, value_name = "WORD", value_enum)]
     pub reads: Option<Reads>,
+    /// For a Raft service with gRPC: the service in grpc.health.v1 that is only SERVING on the leader
+    /// [default: the whole server, "", if the port only speaks gRPC]
+    #[arg(long, value_name = "NAME", value_parser = check_grpc_service)]
+    pub grpc_service: Option<String>,
     /// The user for health checks [default for PostgreSQL and MySQL: lb]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
@@ -131,7 +135,7 @@ impl GivenHost {
 }
 
 /// A cluster on the command line.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Target {
     /// `None` if it must be detected.
     pub system: Option<&'static System>,
@@ -155,7 +159,14 @@ impl Target {
                         .to_owned(),
                 );
             }
+            Some(("grpc" | "grpcs", _)) => {
+                return Err(
+                    "for a Raft service with gRPC, write raft://HOST:PORT,HOST:PORT,HOST:PORT"
+                        .to_owned(),
+                );
+            }
             Some((scheme, rest)) => (Some(find_system(scheme)?), rest),
+            None if access.grpc_service.is_some() => (Some(find_system("raft")?), text),
             None => (None, text),
         };
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
@@ -165,6 +176,9 @@ impl Target {
             Some(start) => (&rest[..start], parse_path(&rest[start..])?),
             None => (rest, None),
         };
+        if access.grpc_service.is_some() && (!is_generic || path.is_some()) {
+            return Err("--grpc-service needs raft:// without a path; write raft://HOST:PORT,HOST:PORT,HOST:PORT".to_owned());
+        }
         if rest.contains(['?', '#']) {
             return Err(
                 "the URL cannot have parameters; `lb init` writes a file for further settings"
@@ -200,12 +214,21 @@ impl Target {
         })
     }
 
-    /// Returns the keys of `role` with which only the status at the URL's path counts.
+    /// Returns the keys of `role` with which only the status at the URL's path counts, or that of the
+    /// gRPC service.
     pub fn role_keys(&self) -> Table {
-        match self.path.as_deref() {
-            Some(path) => toml! { leader = path },
-            None => Table::new(),
+        match (self.path.as_deref(), self.access.grpc_service.as_deref()) {
+            (_, Some(service)) => toml! { leader = { service = service } },
+            (Some(path), None) => toml! { leader = path },
+            (None, None) => Table::new(),
         }
+    }
+
+    /// Returns this cluster as one whose nodes are asked with gRPC.
+    pub fn with_grpc(&self) -> Self {
+        let mut target = self.clone();
+        target.access.grpc_service.get_or_insert_default();
+        target
     }
 }
 
@@ -293,6 +316,7 @@ mod tests {
             ("raft://a/status,b/status", "write the path once"),
             ("raft://a/b c?token=secret", "a path cannot contain ' '"),
             ("http://a/status", "for the status page"),
+            ("grpc://a:1", "for a Raft service with gRPC"),
             ("redis://:secret@", "a host is missing"),
             ("redis://:secret@db1:x", "\"x\" is not a port"),
             (

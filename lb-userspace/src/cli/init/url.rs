@@ -127,7 +127,8 @@ impl Updater {
     /// Asks the hosts in turn for an optional member list, which may need a leader or a newer version
     /// of the service.
     async fn wait_for_list(&mut self) {
-        if self.plan.pool.system.init.optional_lists.is_empty() {
+        let pool = &self.plan.pool;
+        if pool.system.init.optional_lists.is_empty() || pool.access.grpc_service.is_some() {
             return;
         }
         let mut interval = RETRY_INTERVAL;
@@ -156,6 +157,12 @@ async fn examine(
     resolver: &SystemResolver,
 ) -> Result<(Survey, Option<Pages>), Vec<String>> {
     let survey = ask::survey(target, resolver).await?;
+    if let Some(health) = &survey.health {
+        return match conclude::why_wait(target, health) {
+            Some(lines) => Err(lines),
+            None => Ok((survey, None)),
+        };
+    }
     let spreads = target.access.reads == Some(Reads::Followers);
     let usual_path = survey.system().leader_path().filter(|_| spreads);
     let pages = match target.path.as_deref().or(usual_path) {
@@ -174,10 +181,14 @@ async fn ask_protocol(target: &Target, survey: &Survey) -> Option<ClientProtocol
 /// Checks the service of `--http`. A server that hangs must not prevent the start, so a doubt is only
 /// logged.
 fn check_http(plan: &Plan, protocol: Option<ClientProtocol>) -> Result<(), String> {
-    if let Some(protocol) = protocol
-        && let Some(doubt) = conclude::check_http(plan, &protocol)?
-    {
+    let Some(protocol) = protocol else {
+        return Ok(());
+    };
+    if let Some(doubt) = conclude::check_http(plan, &protocol)? {
         warn!("{doubt}");
+    }
+    if protocol == ClientProtocol::Http2 && plan.pool.access.http.is_some() {
+        info!("{}", conclude::GRPC_READS);
     }
     Ok(())
 }

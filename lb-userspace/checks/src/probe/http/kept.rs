@@ -1,4 +1,4 @@
-//! `keep_alive`: keeps the connection of an HTTP check for the next few checks, which then cost a third as much.
+//! `keep_alive`: keeps the connection of an HTTP or gRPC check for the next few checks, which then cost a third as much.
 //!
 //! A kept connection does not prove that a new client can connect. So it is replaced about as often as
 //! HAProxy would connect, and after anything unusual: a failed check, or a check that was requested.
@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::probe::close;
+use crate::probe::grpc::Channel;
 use crate::probe::stream::Stream;
 
 /// Maximum number of checks on one connection.
@@ -46,12 +47,20 @@ impl Usage {
 
 /// The connection to one server between two checks.
 #[derive(Default)]
-pub struct KeptConnection(Mutex<Option<(Stream, Usage)>>);
+pub struct KeptConnection(Mutex<Option<(Connection, Usage)>>);
+
+/// An open connection. All checks of one server have the same kind.
+enum Connection {
+    Http(Stream),
+    Grpc(Channel),
+}
 
 impl KeptConnection {
     /// Returns the connection for a new check, if there is a usable one.
     pub fn take(&self) -> Option<(Stream, Usage)> {
-        let (mut stream, usage) = self.0.lock().take()?;
+        let (Connection::Http(mut stream), usage) = self.0.lock().take()? else {
+            return None;
+        };
         if usage.opened.elapsed() > AGE_MAX || !stream.is_idle() {
             close::close(stream);
             return None;
@@ -62,14 +71,28 @@ impl KeptConnection {
 
     /// Stores the connection for the next check.
     pub fn keep(&self, stream: Stream, usage: Usage) {
-        *self.0.lock() = Some((stream, usage));
+        *self.0.lock() = Some((Connection::Http(stream), usage));
+    }
+
+    /// Like [`Self::take`], for a gRPC check.
+    pub fn take_channel(&self) -> Option<(Channel, Usage)> {
+        let (Connection::Grpc(channel), usage) = self.0.lock().take()? else {
+            return None;
+        };
+        let checks = usage.checks + 1;
+        (usage.opened.elapsed() <= AGE_MAX).then_some((channel, Usage { checks, ..usage }))
+    }
+
+    /// Like [`Self::keep`], for a gRPC check.
+    pub fn keep_channel(&self, channel: Channel, usage: Usage) {
+        *self.0.lock() = Some((Connection::Grpc(channel), usage));
     }
 
     /// Closes the connection.
     pub fn forget(&self) {
         let connection = self.0.lock().take();
         // Without a runtime, the agent is ending.
-        if let Some((stream, _)) = connection
+        if let Some((Connection::Http(stream), _)) = connection
             && Handle::try_current().is_ok()
         {
             close::close(stream);

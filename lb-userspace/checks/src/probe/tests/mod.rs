@@ -6,6 +6,7 @@ mod binary;
 mod connection_handling;
 mod content;
 mod databases;
+mod grpc;
 mod kept_connections;
 mod many_servers;
 mod messages;

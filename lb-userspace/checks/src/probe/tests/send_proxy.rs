@@ -44,6 +44,7 @@ async fn every_type_of_check_begins_with_the_header() {
     let checks = [
         "check.type = \"tcp\"\ncheck.expect = \"hello\"",
         "check.type = \"http\"\ncheck.path = \"/\"",
+        "check.type = \"grpc\"",
         "check.type = \"mysql\"",
         "check.type = \"postgresql\"",
         "check.type = \"redis\"",

@@ -123,8 +123,10 @@ pub(super) async fn establish(
 
     let (mut may_have_list, mut session_problem) = (false, None);
     if obstacle.is_none() && !needs_ca && !needs_login(&report) {
-        may_have_list = list::is_unavailable(&approach, &server).await;
-        list::add_optional(&mut approach, &server, target.access.common_check_port()).await;
+        if !found.uses_grpc {
+            may_have_list = list::is_unavailable(&approach, &server).await;
+            list::add_optional(&mut approach, &server, target.access.common_check_port()).await;
+        }
         if !is_from_monitor {
             use_only_port(&approach, &mut server, &target.hosts).await?;
         }

@@ -10,6 +10,7 @@ use lb_engine::{CheckReport, Outcome};
 use lb_host::network::resolver::SystemResolver;
 
 use super::{leads, list, needs_login, variants};
+use crate::cli::http2_ports::is_grpc_answer;
 use crate::cli::init::approach::{Approach, TIMEOUT};
 use crate::cli::init::server_line::{Resolved, ServerLine};
 use crate::cli::init::target::{GivenHost, Target};
@@ -21,6 +22,27 @@ pub(super) struct Found {
     pub server: Resolved,
     /// The result of a check without credentials.
     pub report: CheckReport,
+    /// True if that check has called gRPC's health service.
+    pub uses_grpc: bool,
+}
+
+/// Why an answer is not that of a system.
+struct Mismatch {
+    why: String,
+    /// True if the port has answered HTTP/1 with HTTP/2.
+    is_http2: bool,
+    /// True if the port has turned HTTP/1 away at once, as gRPC servers do, with or without TLS.
+    may_speak_grpc: bool,
+}
+
+impl From<String> for Mismatch {
+    fn from(why: String) -> Self {
+        Self {
+            why,
+            is_http2: false,
+            may_speak_grpc: false,
+        }
+    }
 }
 
 /// The first host that runs a known system.
@@ -48,6 +70,9 @@ pub(super) async fn find_system<'a>(
             return Ok(Detected { host, best, others });
         }
         tried.push(match target.system {
+            _ if target.access.grpc_service.is_some() => {
+                format!("lb: gRPC does not answer on {}; tried:", host.name)
+            }
             Some(system) if system.is_generic() => {
                 format!("lb: found no page with a role on {}; tried:", host.name)
             }
@@ -62,7 +87,9 @@ pub(super) async fn find_system<'a>(
                 .to_owned(),
         );
     }
-    if target.system.is_none_or(|system| system.is_generic()) {
+    if target.access.grpc_service.is_none()
+        && target.system.is_none_or(|system| system.is_generic())
+    {
         tried.push("For your own service, name the page on which the nodes show their role: `lb init raft://HOST:PORT,HOST:PORT/PATH`. If it has another port, add --check-port PORT. If they have no such page, add one: GET /primary with status 200 on the leader, and 503 on the other nodes.".to_owned());
     }
     Err(tried)
@@ -135,7 +162,7 @@ async fn on_host(
         if http.is_some() && !system.check_type().is_http() {
             continue;
         }
-        match identify(system, server, target, http).await {
+        match identify_or_grpc(system, server, target, http).await {
             Ok(answer) => found.push(answer),
             Err(why) => failures.push(format!("{} at port {port}: {why}", system.name)),
         }
@@ -188,6 +215,35 @@ fn attempts(
     attempts.collect()
 }
 
+/// Like [`identify`], but also tries gRPC for a Raft service that does not answer HTTP/1.
+async fn identify_or_grpc(
+    system: &'static System,
+    server: Resolved,
+    target: &Target,
+    http: &mut Option<bool>,
+) -> Result<Found, String> {
+    let mismatch = match identify(system, server.clone(), target, http).await {
+        Ok(found) => return Ok(found),
+        Err(mismatch) => mismatch,
+    };
+    if !(system.is_generic() && mismatch.may_speak_grpc) {
+        return Err(mismatch.why);
+    }
+    match identify(system, server, &target.with_grpc(), http).await {
+        Ok(found) if target.path.is_none() => Ok(found),
+        Ok(_) => Err(
+            "the port only speaks gRPC over HTTP/2, and has no pages; remove the path, or \
+                      add --check-port PORT if another port has it"
+                .to_owned(),
+        ),
+        Err(other) if mismatch.is_http2 => Err(format!(
+            "the port only speaks HTTP/2, and does not answer as gRPC does: {}",
+            other.why
+        )),
+        Err(_) => Err(mismatch.why),
+    }
+}
+
 /// Runs the check of `system`, with and without TLS. If the operator has named the system, any
 /// answer is enough. Once the port has answered HTTP, `http` says whether it uses TLS.
 async fn identify(
@@ -195,8 +251,11 @@ async fn identify(
     server: Resolved,
     target: &Target,
     http: &mut Option<bool>,
-) -> Result<Found, String> {
-    let is_named = target.system.is_some();
+) -> Result<Found, Mismatch> {
+    let (is_named, uses_grpc) = (
+        target.system.is_some(),
+        target.access.grpc_service.is_some(),
+    );
     let variants: &[_] = match system.check_type() {
         CheckType::Postgresql | CheckType::Mysql => &[None],
         CheckType::Https => &[Some(true), Some(false)],
@@ -221,6 +280,7 @@ async fn identify(
             *http = tls;
         }
         let is_system = match report.outcome {
+            outcome if uses_grpc => is_grpc_answer(outcome),
             // If followers answer 403 or 404, the search continues until it reaches the leader.
             _ if target.path.is_some() => match report.http_status {
                 Some(403) => target.access.has_secret(),
@@ -263,18 +323,26 @@ async fn identify(
             tls,
             server,
             report,
+            uses_grpc,
         };
         if is_system {
             return Ok(found);
         }
         failures.push(found);
     }
+    let has = |outcome| failures.iter().any(|found| found.report.outcome == outcome);
+    let is_http2 = has(Outcome::OnlyHttp2);
+    let is_turned_away = has(Outcome::Closed) || has(Outcome::InvalidAnswer);
     match failures
         .iter()
         .position(|found| has_answered(&found.report))
     {
         Some(index) if is_named && !is_generic => Ok(failures.swap_remove(index)),
-        index => Err(describe_failure(failures.swap_remove(index.unwrap_or(0)))),
+        index => Err(Mismatch {
+            why: describe_failure(failures.swap_remove(index.unwrap_or(0))),
+            is_http2,
+            may_speak_grpc: !uses_grpc && http.is_none() && (is_http2 || is_turned_away),
+        }),
     }
 }
 
@@ -282,6 +350,11 @@ async fn identify(
 fn describe_failure(found: Found) -> String {
     let detail = found.report.detail;
     match found.report.http_status {
+        // The check's advice is for a file.
+        _ if found.report.outcome == Outcome::OnlyHttp2 => {
+            "the port only speaks HTTP/2, as gRPC does; for your own service, write raft://"
+                .to_owned()
+        }
         _ if !found.system.is_generic() => detail,
         None if found.report.outcome.passed() => {
             format!("{detail}, but at any other path, too, so that shows no role")

@@ -5,6 +5,7 @@
 
 mod contact;
 mod detect;
+mod health;
 mod list;
 mod members;
 mod network;
@@ -18,6 +19,7 @@ mod variants;
 use std::collections::BTreeSet;
 
 pub(super) use contact::Contact;
+pub(super) use health::{Health, Status};
 use lb_config::System;
 use lb_engine::{CheckReport, Outcome, Role};
 use lb_host::network::resolver::SystemResolver;
@@ -36,6 +38,8 @@ pub(super) struct Survey {
     pub contact: Contact,
     pub members: Members,
     pub network: Network,
+    /// `None` unless the nodes are asked with gRPC.
+    pub health: Option<Health>,
     /// The host that has answered, as the command line names it.
     pub host: String,
     /// The further systems that run there.
@@ -58,6 +62,10 @@ pub(super) async fn survey(
 ) -> Result<Survey, Vec<String>> {
     let as_lines = |why| vec![format!("lb: {why}")];
     let detected = detect::find_system(target, resolver).await?;
+    let target = &match detected.best.uses_grpc {
+        true => target.with_grpc(),
+        false => target.clone(),
+    };
     let contact = contact::establish(detected.best, target, resolver).await;
     let mut contact = contact.map_err(as_lines)?;
     let mut members = members::find(&contact, contact.given_hosts(target), resolver).await;
@@ -71,6 +79,7 @@ pub(super) async fn survey(
     let members = members.map_err(as_lines)?;
     let network = Network::of(&members.resolved(), &[], Some(members.first_address)).await;
     Ok(Survey {
+        health: Health::ask(target, &contact, &members).await,
         contact,
         members,
         network,

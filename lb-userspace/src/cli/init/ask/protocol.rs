@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lb_checks::probe::inspect::probe_port;
 use lb_config::System;
+use lb_engine::Outcome;
 use tokio::time::timeout;
 
 use super::{Survey, UNKNOWN_PATH};
@@ -20,6 +21,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum ClientProtocol {
     /// HTTP/1 without TLS.
     Http,
+    /// Only HTTP/2 without TLS, as gRPC.
+    Http2,
     Https,
     /// The text says what shows that.
     Other(String),
@@ -39,6 +42,7 @@ impl ClientProtocol {
         if address == check_address {
             return match contact.tls {
                 Some(true) => Self::Https,
+                _ if survey.health.is_some() => Self::Http2,
                 _ => Self::Http,
             };
         }
@@ -57,6 +61,7 @@ impl ClientProtocol {
         let may_need_tls = match status {
             // Many servers with TLS answer a request without it with status 400.
             Ok(status) => status == 400,
+            Err((Outcome::OnlyHttp2, _)) => return Self::Http2,
             // The answer only improves an error message, and the server would log the attempt.
             Err(_) => target.access.http.is_some(),
         };
@@ -64,7 +69,7 @@ impl ClientProtocol {
             return Self::Https;
         }
         status.map_or_else(
-            |why| Self::Other(format!("{address}: {why}")),
+            |(_, why)| Self::Other(format!("{address}: {why}")),
             |_| Self::Http,
         )
     }
@@ -76,6 +81,7 @@ impl ClientProtocol {
         match Self::of_system(system) {
             Some(other) => other,
             None if checks_client_port && target.access.wants_tls() => Self::Https,
+            None if checks_client_port && target.access.grpc_service.is_some() => Self::Http2,
             None => Self::Unknown("no server answers".to_owned()),
         }
     }
@@ -87,7 +93,8 @@ impl ClientProtocol {
     }
 }
 
-async fn request_status(approach: Approach, server: &Resolved) -> Result<u16, String> {
-    let inspector = approach.inspector(server)?;
-    Ok(inspector.page(UNKNOWN_PATH).await?.status)
+async fn request_status(approach: Approach, server: &Resolved) -> Result<u16, (Outcome, String)> {
+    let inspector = approach.inspector(server);
+    let inspector = inspector.map_err(|why| (Outcome::NotChecked, why))?;
+    inspector.status(UNKNOWN_PATH).await
 }

@@ -3,14 +3,14 @@
 use lb_config::Login;
 
 use super::{
-    advice, describe_moved_ports, doubt, findings, http, obstacle, plain_pool, refusal,
+    advice, describe_moved_ports, doubt, findings, grpc, http, obstacle, plain_pool, refusal,
     single_balancer, status_page,
 };
 use crate::cli::Failure;
 use crate::cli::init::ask::{ClientProtocol, Pages, Survey, WRITE_PORT};
 use crate::cli::init::invalid;
 use crate::cli::init::peers::PeerLayout;
-use crate::cli::init::plan::{Plan, PoolPlan};
+use crate::cli::init::plan::{Offers, Plan, PoolPlan};
 use crate::cli::init::target::{AccessOptions, Target};
 
 const DEFAULT_CA_FILE: &str = "/etc/lb/db-ca.pem";
@@ -45,20 +45,24 @@ pub fn for_file(
     if let Some(why) = why_unsuitable(survey) {
         return Err(refusal(&findings::describe(target, survey, &[]), &why));
     }
-    let proposal = match pages {
-        Some(pages) => status_page::propose(target, survey, pages)?,
-        None => status_page::Proposal::default(),
+    let proposal = match (&survey.health, pages) {
+        (Some(health), _) => grpc::propose(target, survey, health)?,
+        (None, Some(pages)) => status_page::propose(target, survey, pages)?,
+        (None, None) => status_page::Proposal::default(),
     };
     let mut report = findings::describe(target, survey, &proposal.roles);
     report.extend(proposal.remark);
-    let (access, steps) = complete_access(target, survey);
-    report.extend(steps);
     let pool = plain_pool(target, survey);
+    let (access, steps) = complete_access(pool.access.clone(), target, survey);
+    report.extend(steps);
     let pool = PoolPlan {
         access,
         cluster_id: proposal.cluster_id.or(pool.cluster_id),
         role: proposal.role,
-        offers: proposal.offers,
+        offers: Offers {
+            read_paths: *protocol == ClientProtocol::Http2,
+            ..proposal.offers
+        },
         ..pool
     };
 
@@ -77,8 +81,11 @@ pub fn for_file(
         let why = format!("{doubt}; try again when that port answers, or remove the option");
         return Err(refusal(&[], &why));
     }
-    if *protocol == ClientProtocol::Http && target.access.http.is_none() {
-        report.push(http::OFFER.to_owned());
+    match (protocol, target.access.http) {
+        (ClientProtocol::Http, None) => report.push(http::OFFER.to_owned()),
+        (ClientProtocol::Http2, None) => report.push(http::GRPC_OFFER.to_owned()),
+        (ClientProtocol::Http2, Some(_)) => report.push(format!("\n{}", http::GRPC_READS)),
+        _ => {}
     }
     report.extend(describe_moved_ports(&plan).map(|note| format!("\n{note}")));
     Ok(Conclusion {
@@ -101,8 +108,12 @@ fn why_unsuitable(survey: &Survey) -> Option<String> {
 
 /// Returns the options with files for the secrets and certificates that are missing, and the steps
 /// with which the operator provides them.
-fn complete_access(target: &Target, survey: &Survey) -> (AccessOptions, Vec<String>) {
-    let (mut access, mut steps) = (target.access.clone(), Vec::new());
+fn complete_access(
+    mut access: AccessOptions,
+    target: &Target,
+    survey: &Survey,
+) -> (AccessOptions, Vec<String>) {
+    let mut steps = Vec::new();
     let needs_login = survey.contact.needs_login();
     if needs_login {
         steps.extend(advice::setup_steps(target, survey));

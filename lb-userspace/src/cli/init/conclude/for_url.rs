@@ -7,7 +7,7 @@ use lb_config::{Evidence, Member, System};
 use toml::Value;
 
 use super::status_page::{follower_status_key, follower_statuses};
-use super::{advice, discover_of, doubt, findings, obstacle, plain_pool, refusal};
+use super::{advice, discover_of, doubt, findings, grpc, obstacle, plain_pool, refusal};
 use crate::cli::Failure;
 use crate::cli::init::ask::{ListUse, Pages, Survey};
 use crate::cli::init::keys::asks_another_program;
@@ -30,14 +30,20 @@ pub fn pool_of_url(
     stored: &[Member],
 ) -> Result<UrlPool, Failure> {
     let (contact, members) = (&survey.contact, &survey.members);
-    let mut findings = findings::describe(target, survey, &[]);
+    let statuses = survey.health.as_ref().map(grpc::summarize);
+    let mut findings = findings::describe(target, survey, &statuses.unwrap_or_default());
     if let Some(why) = obstacle(survey) {
         return Err(refusal(&findings, &why));
     }
-    if contact.needs_login() && !target.access.has_secret() {
+    let mut warnings = Vec::from_iter(doubt(survey));
+    let mut role = role_of(survey.system(), target, pages);
+    if let Some(health) = &survey.health {
+        warnings.extend(grpc::check_for_url(target, health)?);
+        findings.push(grpc::describe_assumption(health));
+        role = role_of(survey.system(), &target.with_grpc(), None);
+    } else if contact.needs_login() && !target.access.has_secret() {
         return Err(missing_login(target, survey, findings));
     }
-    let mut warnings = Vec::from_iter(doubt(survey));
     if let Some(pages) = pages.filter(|_| target.path.is_some()) {
         warnings.extend(check_claims(pages)?);
     }
@@ -66,7 +72,7 @@ pub fn pool_of_url(
     let pool = PoolPlan {
         servers: named_servers(survey),
         discover,
-        role: role_of(survey.system(), target, pages),
+        role,
         ..plain_pool(target, survey)
     };
     Ok(UrlPool {
@@ -99,6 +105,9 @@ pub fn pool_of_silent_url(system: &'static System, target: &Target, stored: &[Me
 /// Returns the keys of `role`. Without `--reads followers`, a follower needs the path for replicas:
 /// some followers refuse reads, and some programs rely on fresh ones.
 fn role_of(system: &System, target: &Target, pages: Option<&Pages>) -> RolePlan {
+    if target.access.grpc_service.is_some() {
+        return grpc::role_of(target);
+    }
     let mut keys = target.role_keys();
     let evidence = system
         .pool_default(&["role", "evidence"])
@@ -168,7 +177,7 @@ fn repeated_search(system: &System) -> Option<Value> {
 /// Returns the optional list from which the last agent had the `stored` members. Without `discover`,
 /// the agent would forget them.
 fn list_of_stored(system: &System, target: &Target, stored: &[Member]) -> Option<Value> {
-    if stored.is_empty() {
+    if stored.is_empty() || target.access.grpc_service.is_some() {
         return None;
     }
     let has_check_addresses = stored.iter().any(|member| {

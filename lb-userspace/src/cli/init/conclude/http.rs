@@ -9,6 +9,15 @@ use crate::cli::init::plan::Plan;
 pub(super) const OFFER: &str = "\nThe servers speak HTTP. If clients keep their connections or have one \
     base URL, add --http PORT:\nthat port selects a server for each request.";
 
+/// The same for servers that speak gRPC.
+pub(super) const GRPC_OFFER: &str = "\nThe servers speak gRPC, whose clients keep one connection. Add --http \
+    PORT: that port selects a\nserver for each call.";
+
+/// What the operator must know about the service of `--http`, if the servers speak gRPC.
+pub const GRPC_READS: &str = "gRPC does not show which calls are reads. So at the port of --http, all calls \
+    are writes and go to the leader, until that service names the reads in the file of `lb init`: \
+    read_paths = [\"/pkg.Service/Get\"].";
+
 /// Checks the port of `--http` and the protocol of the servers; no-op without the option. Returns why
 /// the protocol is unknown, so the caller must refuse or warn.
 pub fn check_http(plan: &Plan, protocol: &ClientProtocol) -> Result<Option<String>, String> {
@@ -20,10 +29,10 @@ pub fn check_http(plan: &Plan, protocol: &ClientProtocol) -> Result<Option<Strin
             "the servers need TLS, so lb cannot read their requests; remove the option".to_owned()
         }
         (ClientProtocol::Other(why), _) => {
-            format!("the servers do not speak HTTP/1 with their clients ({why}); remove the option")
+            format!("the servers do not speak HTTP with their clients ({why}); remove the option")
         }
         (_, Some(owner)) => format!("port {port} belongs to {owner}; choose another port"),
-        (ClientProtocol::Http, None) => return Ok(None),
+        (ClientProtocol::Http | ClientProtocol::Http2, None) => return Ok(None),
         (ClientProtocol::Unknown(why), None) => {
             let doubt = format!("--http: cannot see whether the servers speak HTTP ({why})");
             return Ok(Some(doubt));

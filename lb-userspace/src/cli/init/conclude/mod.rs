@@ -4,19 +4,21 @@ mod advice;
 mod findings;
 mod for_file;
 mod for_url;
+mod grpc;
 mod http;
 mod status_page;
 
 pub(super) use for_file::{Host, for_file};
 pub(super) use for_url::{UrlPool, pool_of_silent_url, pool_of_url};
-pub(super) use http::check_http;
+pub(super) use grpc::why_wait;
+pub(super) use http::{GRPC_READS, check_http};
 use lb_config::text::printable_lines;
 pub(super) use status_page::further_paths;
 use toml::Value;
 
 use super::ask::{ListUse, Network, Reach, Survey, WRITE_PORT};
 use super::plan::{Offers, Plan, PoolPlan, RolePlan};
-use super::target::Target;
+use super::target::{AccessOptions, Target};
 use crate::cli::Failure;
 
 /// Returns the pool with all servers that were found, and the options of the command line.
@@ -26,7 +28,10 @@ fn plain_pool(target: &Target, survey: &Survey) -> PoolPlan {
         system: survey.system(),
         servers: members.map(|member| member.line.clone()).collect(),
         tls: survey.contact.tls,
-        access: target.access.clone(),
+        access: AccessOptions {
+            grpc_service: survey.health.as_ref().map(|it| it.service.clone()),
+            ..target.access.clone()
+        },
         has_session_login: survey.contact.has_session_login,
         discover: discover_of(survey),
         cluster_id: survey.contact.approach.keys.get("identity").cloned(),

@@ -182,14 +182,21 @@ fn write_services(file: &mut Writer, plan: &Plan) {
             ..ServiceKeys::default()
         };
         write_service("http", port, write_route, &describe_http(plan), (keys, ""));
+        if plan.pool.offers.read_paths {
+            file.offer(&[], &toml! { read_paths = ["/pkg.Service/Get"] });
+        }
     }
 }
 
 /// Returns the comment above the service of `--http`.
 fn describe_http(plan: &Plan) -> String {
-    let mut comment = "Each HTTP request gets its own server, by the routes of the two services above. GET, HEAD and\n\
-                       OPTIONS are reads, unless their path is in write_paths."
-        .to_owned();
+    let mut comment = match plan.pool.offers.read_paths {
+        true => "Each gRPC call gets its own server, by the routes of the two services above. All calls are\n\
+                 writes, unless their method is in read_paths.",
+        false => "Each HTTP request gets its own server, by the routes of the two services above. GET, HEAD and\n\
+                       OPTIONS are reads, unless their path is in write_paths.",
+    }
+    .to_owned();
     if plan.peers.is_some() {
         comment += "\nThe connections of this service end when the VIP moves.";
     }
@@ -249,8 +256,16 @@ fn describe_reads(pool: &PoolPlan) -> (Route, String) {
         comment += "\nTheir data can be stale. If that harms a client, or if followers refuse reads, write route = \"leader\".";
     }
     if pool.role.hides_cut_off {
-        comment += "\nNothing shows that a follower is cut off from its leader, so it would go on serving old data.\n\
-                    To prevent that, let only current followers answer GET /replica with 200, and run `lb init` again.";
+        comment += "\nNothing shows that a follower is cut off from its leader, so it would go on serving old data.\n";
+        comment += match pool.access.grpc_service {
+            Some(_) => {
+                "To prevent that, replace follower_status by replica = { service = \"NAME\" }, with a service that\n\
+                        is only SERVING on current followers."
+            }
+            None => {
+                "To prevent that, let only current followers answer GET /replica with 200, and run `lb init` again."
+            }
+        };
     }
     (Route::ReplicasFirst, comment)
 }

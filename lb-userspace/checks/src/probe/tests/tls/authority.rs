@@ -97,13 +97,8 @@ pub struct TlsServer {
     pub requests: Arc<Mutex<Vec<String>>>,
 }
 
-/// Starts a server that sends `answer` for each request. `clients` is the CA for client
-/// certificates.
-pub async fn start_tls_server(
-    identity: &Identity,
-    clients: Option<&Authority>,
-    answer: &'static str,
-) -> TlsServer {
+/// Returns the settings of a server. `clients` is the CA for client certificates.
+pub fn server_config(identity: &Identity, clients: Option<&Authority>) -> ServerConfig {
     let config = ServerConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .unwrap();
@@ -120,8 +115,17 @@ pub async fn start_tls_server(
     };
     let key = PrivateKeyDer::from_pem_slice(identity.key.serialize_pem().as_bytes()).unwrap();
     let chain = vec![identity.certificate.der().clone()];
-    let config = config.with_single_cert(chain, key).unwrap();
-    let acceptor = TlsAcceptor::from(Arc::new(config));
+    config.with_single_cert(chain, key).unwrap()
+}
+
+/// Starts a server that sends `answer` for each request. `clients` is the CA for client
+/// certificates.
+pub async fn start_tls_server(
+    identity: &Identity,
+    clients: Option<&Authority>,
+    answer: &'static str,
+) -> TlsServer {
+    let acceptor = TlsAcceptor::from(Arc::new(server_config(identity, clients)));
     let handshakes: Arc<Mutex<Vec<HandshakeKind>>> = Arc::default();
     let requests: Arc<Mutex<Vec<String>>> = Arc::default();
     let (handshake_log, request_log) = (Arc::clone(&handshakes), Arc::clone(&requests));

@@ -4,6 +4,7 @@
 mod agents_and_watches;
 mod authority;
 mod files;
+mod grpc;
 
 use std::path::Path;
 

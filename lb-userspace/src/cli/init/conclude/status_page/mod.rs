@@ -251,7 +251,7 @@ fn explain(problem: &Unclear, outline: &str, pages: &Pages, fields: &[Field]) ->
 }
 
 /// Returns the file for a message: without `role`, comments and the password.
-fn outline(target: &Target, survey: &Survey) -> String {
+pub(super) fn outline(target: &Target, survey: &Survey) -> String {
     let mut pool = plain_pool(target, survey);
     if let Some(password) = &mut pool.access.password {
         *password = Password(HIDDEN.to_owned());

@@ -15,6 +15,7 @@ pub(super) fn find(pages: &Pages) -> Offers {
     }
     Offers {
         readiness_path: readiness_path(pages),
+        ..Offers::default()
     }
 }
 
