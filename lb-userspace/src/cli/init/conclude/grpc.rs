@@ -14,7 +14,7 @@ use crate::cli::init::plan::RolePlan;
 use crate::cli::init::target::{Reads, Target};
 
 /// The ways to give `lb` a role.
-const ROLE_FIX: &str = "Let the nodes report a further service there, such as kv.Leader, that is only SERVING \
+const ROLE_FIX: &str = "Let grpc.health.v1 report a service such as kv.Leader that is only SERVING \
     on the leader, and add --grpc-service kv.Leader. If another port has a page with the role, write \
     raft://HOST:PORT,HOST:PORT/PATH and --check-port PORT";
 
