@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ use super::servers::{NodeFailure, Servers, directory_of};
 use super::systems::retry;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of calls that show which nodes are in use.
+const LAST_CALLS: usize = 6;
 const REQUIREMENTS: [&str; 2] = [
     "/usr/lib/python3/dist-packages/grpc/__init__.py",
     "/usr/lib/python3/dist-packages/pysyncobj/__init__.py",
@@ -47,7 +50,7 @@ fn answers(output: &str, method: &str) -> Vec<Option<(usize, u64)>> {
 
 /// Returns the nodes that have answered the last calls of a method.
 fn last_nodes(output: &str, method: &str) -> BTreeSet<usize> {
-    let answers = answers(output, method).into_iter().rev().take(6);
+    let answers = answers(output, method).into_iter().rev().take(LAST_CALLS);
     answers.flatten().map(|(node, _)| node).collect()
 }
 
@@ -63,6 +66,9 @@ fn one_channel_spreads_its_reads_and_follows_the_leader() {
     let file = file.unwrap_or_else(|error| panic!("{error:#}\n{}", servers.logs()));
     let mut balancer = Balancer::with_configuration(&lab, &file).unwrap();
     balancer.start_process().unwrap();
+    let port = (address::BALANCER, 8080);
+    let connect = || Ok(lab.nat_client().enter(|| TcpStream::connect(port))?);
+    retry(ELECTION_TIMEOUT, connect).unwrap();
 
     let mut client = Command::new("/usr/bin/python3");
     client.arg(servers.directory().join("client.py"));
@@ -75,6 +81,7 @@ fn one_channel_spreads_its_reads_and_follows_the_leader() {
     let expect_leader = |nodes: &BTreeSet<usize>| {
         let uses_nodes = || {
             let output = client.output();
+            ensure!(answers(&output, "Add").len() >= LAST_CALLS, "{output}");
             let writers = last_nodes(&output, "Add");
             ensure!(writers.len() == 1 && writers.is_subset(nodes), "{output}");
             ensure!(last_nodes(&output, "Get") == nodes - &writers, "{output}");
