@@ -74,7 +74,7 @@ fn keys_of_http_and_grpc_are_not_mixed() {
             "with type = \"grpc\" in check",
         ),
         (
-            &format!("{role}\nrole.follower_status = 503"),
+            &format!("{role}\nsystem = 'raft'\nrole.follower_status = 503"),
             "write \"NOT_SERVING\"",
         ),
         (

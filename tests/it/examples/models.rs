@@ -128,6 +128,7 @@ async fn compare(pool: &Pool, model: Word) -> Result<()> {
 
 fn compare_pages(pool: &Pool, server: &Server, model: Word) -> Result<()> {
     let requests = match &pool.role.as_ref().unwrap().source {
+        RoleSource::Services { .. } => unreachable!("no modeled system uses gRPC"),
         RoleSource::Paths { leader, replica } => {
             let pages = [leader].into_iter().chain(replica);
             pages.map(|page| ("GET", &page.path, "")).collect()

@@ -66,7 +66,7 @@ async fn serve(listener: tokio::net::TcpListener, id: usize, serving: Arc<[Atomi
                 let index = ["", LEADER_SERVICE]
                     .iter()
                     .position(|it| it.as_bytes() == name);
-                let status = index.map(|index| 2 - (serving[index].load(SeqCst) >> id & 1) as u8);
+                let status = index.map(|index| 2 - ((serving[index].load(SeqCst) >> id) & 1) as u8);
                 let message = status.map(|status| vec![0, 0, 0, 0, 2, 8, status]);
                 let mut trailers = HeaderMap::new();
                 trailers.insert("grpc-status", if status.is_some() { 0 } else { 5 }.into());
