@@ -4,10 +4,9 @@ use std::env;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use futures_util::future::join;
 use lb_api::{Concern, ReloadResponse, Status, path};
 use lb_config::text::printable;
-use lb_config::{Config, LoadError, Pool, Problem, explain_io_error};
+use lb_config::{Config, LoadError, Problem, explain_io_error};
 use lb_host::network::host_checks::{
     predict_concerns, predict_hook_concern, predict_lro_concern, predict_rule_concerns,
     predict_source_concern,
@@ -22,7 +21,7 @@ use serde::Serialize;
 
 use super::image::ImageOptions;
 use super::run::interface;
-use super::{ConfigFile, Failure, client, default_socket, http2_ports, print_json};
+use super::{ConfigFile, Failure, client, default_socket, print_json};
 
 /// The arguments of `lb check`.
 #[derive(Debug, clap::Args)]
@@ -46,8 +45,7 @@ pub(super) struct Arguments {
     /// the ports of the services, and the logins. The packages do this before an upgrade restarts it
     #[arg(long, value_name = "PID", conflicts_with_all = ["file", "config", "haproxy_config", "interface", "host", "offline", "print", "json"])]
     restart: Option<u32>,
-    /// Do not ask the servers whether the login has its grants, and whether the port of an HTTP check
-    /// only speaks HTTP/2
+    /// Do not ask the servers whether the login has its grants
     #[arg(long)]
     offline: bool,
     /// Print the configuration with all defaults
@@ -67,8 +65,7 @@ struct CheckResult {
     counts: ReloadResponse,
     errors: Vec<Finding>,
     /// Missing or invalid files that the configuration names. With `--host`, they are errors, and
-    /// the warnings are about the firewall and about ports in use. Also missing grants, and ports that only
-    /// speak HTTP/2.
+    /// the warnings are about the firewall and about ports in use. Also missing grants.
     warnings: Vec<Finding>,
     /// For a file of HAProxy: what is guessed about the pools, and which protections they lack.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -281,14 +278,10 @@ fn check(
         // The files may exist on another host.
         warnings.extend(files);
     }
-    let has_question = |pool: &Pool| pool.sessions.is_some() || http2_ports::sends_http(pool);
-    if !arguments.offline && config.pools.values().any(has_question) {
+    if !arguments.offline && config.pools.values().any(|pool| pool.sessions.is_some()) {
         let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
-        let (grants, ports) = runtime.block_on(join(
-            super::grants::find_missing(&config),
-            http2_ports::find(&config),
-        ));
-        warnings.extend(grants.iter().chain(&ports).map(Finding::without_position));
+        let grants = runtime.block_on(super::grants::find_missing(&config));
+        warnings.extend(grants.iter().map(Finding::without_position));
         // A lookup of a name may still be running.
         runtime.shutdown_background();
     }

@@ -17,7 +17,6 @@ mod flows;
 mod grants;
 mod handover;
 mod help;
-mod http2_ports;
 mod image;
 mod import;
 #[cfg(test)]

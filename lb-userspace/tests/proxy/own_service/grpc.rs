@@ -170,16 +170,6 @@ fn an_http_check_of_a_grpc_port_is_explained() {
     assert!(error.contains("only speaks gRPC over HTTP/2"), "{error}");
 
     agent.configure_pool(&format!("system = 'raft'\nserver = '{}'", nodes.all[0]));
-    let file = agent.path("lb.toml");
-    let warns = |options: &[&str]| {
-        let output = agent.output(&[&["check", file.to_str().unwrap()], options].concat());
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8_lossy(&output.stderr).contains("only speaks HTTP/2")
-    };
-    // On a busy machine, the answer can be too late.
-    wait_for("the warning", || warns(&[]).then_some(()));
-    assert!(!warns(&["--offline"]));
-
     agent.spawn();
     wait_for("the advice", || {
         let status = agent.output(&["status"]).stdout;

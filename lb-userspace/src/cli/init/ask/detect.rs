@@ -10,7 +10,6 @@ use lb_engine::{CheckReport, Outcome};
 use lb_host::network::resolver::SystemResolver;
 
 use super::{leads, list, needs_login, variants};
-use crate::cli::http2_ports::is_grpc_answer;
 use crate::cli::init::approach::{Approach, TIMEOUT};
 use crate::cli::init::server_line::{Resolved, ServerLine};
 use crate::cli::init::target::{GivenHost, Target};
@@ -213,6 +212,13 @@ fn attempts(
         attempts.filter_map(move |(port, check_port)| Some((system, port?, check_port)))
     });
     attempts.collect()
+}
+
+/// Returns true if a gRPC check with this outcome has got a status of gRPC.
+const fn is_grpc_answer(outcome: Outcome) -> bool {
+    outcome.passed()
+        || outcome.is_rejection()
+        || matches!(outcome, Outcome::UnexpectedStatus | Outcome::UnknownService)
 }
 
 /// Like [`identify`], but also tries gRPC for a Raft service that does not answer HTTP/1.
