@@ -136,7 +136,6 @@ fn compare_pages(pool: &Pool, server: &Server, model: Word) -> Result<()> {
         RoleSource::Answer { page, .. } => {
             vec![("POST", &page.as_ref().unwrap().path, "{}")]
         }
-        RoleSource::Services { .. } => unreachable!("no model speaks gRPC"),
     };
     for (method, path, body) in requests {
         // Patroni sends no length, so the response is read to its end.
