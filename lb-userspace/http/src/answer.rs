@@ -88,10 +88,21 @@ impl OwnError {
         "http_protocol_error",
         "the server does not speak HTTP/2 without TLS; use HTTP/1.1, or the server's port for gRPC",
     );
+    pub(crate) const ONLY_HTTP2: Self = Self::new(
+        StatusCode::BAD_GATEWAY,
+        "http_protocol_error",
+        "the server only speaks HTTP/2, as gRPC does; with curl, add --http2-prior-knowledge",
+    );
     pub(crate) const CUT: Self = Self::new(
         StatusCode::BAD_GATEWAY,
         "http_response_incomplete",
-        "the stream has lost its server, or lb is stopping",
+        "the server of the stream has failed, or was replaced",
+    )
+    .after_sending();
+    pub(crate) const ENDED: Self = Self::new(
+        StatusCode::BAD_GATEWAY,
+        "proxy_internal_response",
+        "lb is stopping, or an operator has reset the stream",
     )
     .after_sending();
 
@@ -213,6 +224,13 @@ impl Answer {
     /// Returns true if the server has sent all of it.
     pub(crate) const fn is_complete(&self) -> bool {
         self.rest.is_none()
+    }
+
+    /// Must be called while the body cannot be sent on.
+    pub(crate) fn gather(&mut self, context: &mut Context<'_>) {
+        if let Some((body, _)) = &mut self.rest {
+            body.gather(context);
+        }
     }
 
     fn release_if(&mut self, has_ended: impl FnOnce(&Source) -> bool) {

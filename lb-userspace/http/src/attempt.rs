@@ -20,7 +20,7 @@ use tokio::task::unconstrained;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use crate::answer::Answer;
+use crate::answer::{Answer, OwnError};
 use crate::classify::Kind;
 use crate::counters::increment;
 use crate::grpc;
@@ -122,10 +122,13 @@ impl Message {
                 headers::prepare_answer(response.headers_mut());
                 self.judge(response, terms).await
             }
-            Err(_) if !upstream.has_sent && self.upload.is_repeatable() => {
-                Outcome::Failed(Failure::Unsent, None)
+            Err(failure) => {
+                let is_unsent = !upstream.has_sent && self.upload.is_repeatable();
+                if upstream.has_spoken_http2() {
+                    return Outcome::Answered(OwnError::ONLY_HTTP2.to_response());
+                }
+                Outcome::Failed(if is_unsent { Failure::Unsent } else { failure }, None)
             }
-            Err(failure) => Outcome::Failed(failure, None),
         }
     }
 

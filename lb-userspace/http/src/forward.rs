@@ -76,7 +76,13 @@ async fn forward_until_stop(message: &Message, record: Option<&mut Record>) -> R
         |context| match (session.must_stop(), session.source.get()) {
             (true, None) => Poll::Ready(OwnError::STOPPING.to_response()),
             (true, Some(_)) => Poll::Ready(OwnError::NO_ANSWER.to_response()),
-            _ => forwarding.as_mut().poll(context),
+            _ => {
+                let response = forwarding.as_mut().poll(context);
+                if response.is_pending() && session.source.get().is_none() {
+                    message.upload.gather(context);
+                }
+                response
+            }
         },
     )
     .await

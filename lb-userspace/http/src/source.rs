@@ -1,11 +1,12 @@
 //! A body as it arrives, from a client or from a server.
 
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use h2::RecvStream;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+
+use crate::http2::Received;
 
 /// Why a body has not arrived whole.
 pub(crate) type BodyError = Box<dyn std::error::Error + Send + Sync>;
@@ -15,7 +16,16 @@ pub(crate) type Next = Option<Result<Frame<Bytes>, BodyError>>;
 
 pub(crate) enum Source {
     Http1(Incoming),
-    Http2(RecvStream),
+    Http2(Received),
+}
+
+impl Source {
+    /// Must be called while the body cannot be sent on.
+    pub(crate) fn gather(&mut self, context: &mut Context<'_>) {
+        if let Self::Http2(stream) = self {
+            stream.gather(context);
+        }
+    }
 }
 
 impl Body for Source {
@@ -23,19 +33,10 @@ impl Body for Source {
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Next> {
-        let stream = match self.get_mut() {
-            Self::Http1(body) => return Pin::new(body).poll_frame(context).map_err(Into::into),
-            Self::Http2(stream) => stream,
-        };
-        let frame = match ready!(stream.poll_data(context)?) {
-            Some(data) => {
-                // The sender may only go on as fast as the parts are taken.
-                stream.flow_control().release_capacity(data.len())?;
-                Some(Frame::data(data))
-            }
-            None => ready!(stream.poll_trailers(context)?).map(Frame::trailers),
-        };
-        Poll::Ready(frame.map(Ok))
+        match self.get_mut() {
+            Self::Http1(body) => Pin::new(body).poll_frame(context).map_err(Into::into),
+            Self::Http2(stream) => stream.poll_frame(context),
+        }
     }
 
     fn is_end_stream(&self) -> bool {

@@ -84,6 +84,13 @@ impl Upload {
             .is_some_and(|state| state.borrow().is_broken)
     }
 
+    /// Must be called while the body cannot be sent on.
+    pub(crate) fn gather(&self, context: &mut Context<'_>) {
+        if let Some(state) = &self.0 {
+            state.borrow_mut().source.gather(context);
+        }
+    }
+
     /// Must be called when the answer begins. A stream can go on for days, and must not keep its copy.
     pub(crate) fn end_attempts(&self) {
         if let Some(state) = &self.0 {
@@ -173,7 +180,7 @@ impl Drop for State {
 
 /// The body in one attempt: first the copy, then what the client still sends.
 pub(crate) struct Sending {
-    upload: Upload,
+    pub(crate) upload: Upload,
     gate: Option<Pin<Box<dyn Future<Output = ()>>>>,
     /// The number of parts that were sent.
     parts: usize,

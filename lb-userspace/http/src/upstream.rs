@@ -129,6 +129,12 @@ impl Upstream {
         reset_on_close(&self.connection.into_parts().io.inner().stream, false);
     }
 
+    /// Returns true if the server has sent a frame SETTINGS or GOAWAY in place of an answer.
+    pub(crate) fn has_spoken_http2(self: Box<Self>) -> bool {
+        let unread = self.connection.into_parts().read_buf;
+        matches!(unread[..], [0, _, _, 4 | 7, 0, 0, 0, 0, 0, ..])
+    }
+
     /// Returns the socket after an upgrade, and the bytes that have followed the answer.
     pub(crate) fn into_socket(self: Box<Self>) -> io::Result<(OwnedFd, Vec<u8>)> {
         let parts = self.connection.into_parts();

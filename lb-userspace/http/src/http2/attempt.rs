@@ -9,7 +9,7 @@ use h2::Reason;
 use hyper::body::Body as _;
 
 use super::pipe::Break;
-use super::{Channels, Pipe};
+use super::{Channels, Pipe, Received};
 use crate::answer::{Answer, OwnError};
 use crate::attempt::{Message, Outcome, Terms};
 use crate::grpc;
@@ -63,7 +63,8 @@ impl Message {
         };
         match self.await_head(terms, poll_response).await {
             Ok(response) => {
-                let mut response = response.map(|body| Answer::new(Source::Http2(body), None));
+                let mut response =
+                    response.map(|body| Answer::new(Source::Http2(Received::new(body)), None));
                 response.body_mut().upload = upload.map(Box::new);
                 self.judge(response, terms).await
             }
@@ -85,6 +86,9 @@ pub(super) fn drive_upload(
 ) {
     let Some(pipe) = upload else { return };
     let progress = pipe.poll(context);
+    if pipe.is_stalled() {
+        pipe.body.upload.gather(context);
+    }
     session.with_lease(|lease| lease.count_bytes([std::mem::take(&mut pipe.sent), 0]));
     if let Poll::Ready(result) = progress {
         // The server must not take a part of the body for the whole.

@@ -1,18 +1,20 @@
 //! HTTP/2 without TLS, on h2, which is hyper's implementation of it.
 //!
 //! `client` accepts the streams of a connection. Each `stream` has its own task and session, and is
-//! forwarded like a request of HTTP/1. Its `attempt` takes a `channel` to the server, and a `pipe` moves
-//! each body.
+//! forwarded like a request of HTTP/1. Its `attempt` takes a `channel` to the server, and a `pipe` sends
+//! each body that is `received`.
 
 mod attempt;
 mod channel;
 mod client;
 mod pipe;
+mod received;
 mod stream;
 
 pub(crate) use channel::{Channel, Channels};
 pub(crate) use client::serve;
 pub(crate) use pipe::Pipe;
+pub(crate) use received::Received;
 
 /// The bytes of a stream that its sender may be ahead.
 const STREAM_WINDOW: u32 = 256 << 10;

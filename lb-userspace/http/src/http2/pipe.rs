@@ -44,6 +44,11 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Pipe<B> {
         }
     }
 
+    /// Returns true if it waits for the receiver.
+    pub(super) const fn is_stalled(&self) -> bool {
+        self.held.is_some()
+    }
+
     /// Must not be polled again once it is ready.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Break>> {
         match self.poll_parts(context) {

@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use h2::server::SendResponse;
@@ -13,14 +14,18 @@ use http::{Request, Response, StatusCode};
 use hyper::body::Body as _;
 use tokio::time::{Sleep, sleep_until};
 
-use super::Pipe;
 use super::attempt::drive_upload;
 use super::pipe::Break;
+use super::{Pipe, Received};
 use crate::answer::{Answer, OwnError};
 use crate::session::{Order, Session};
 use crate::source::{BodyError, Source};
 use crate::worker::Stage;
 use crate::{FINISH_TIME, forward, grpc};
+
+/// The most time that a call whose answer has begun gets after the GOAWAY of an agent that stops. That is
+/// enough for one message, and a watch would use up any time.
+const LAST_MESSAGE_TIME: Duration = Duration::from_millis(500);
 
 /// The client has reset the stream before its answer began, or its connection has ended.
 pub(super) struct Cancelled;
@@ -33,8 +38,9 @@ pub(super) async fn serve(
 ) -> Result<(), Cancelled> {
     let is_call = grpc::is_call(request.headers());
     invite_body(&mut request, &mut respond);
-    let mut time_limit = TimeLimit::default();
-    let mut forwarding = pin!(forward::serve(session, request.map(Source::Http2)));
+    let mut time_limit = TimeLimit::new(FINISH_TIME);
+    let request = request.map(|body| Source::Http2(Received::new(body)));
+    let mut forwarding = pin!(forward::serve(session, request));
     let Ok(mut response) = poll_fn(|context| {
         // This comes first, so that no server gets a request that is already cancelled.
         if respond.poll_reset(context).is_ready() {
@@ -53,6 +59,11 @@ pub(super) async fn serve(
     let mut upload = answer.upload.take().map(|it| *it);
     let mut download = Pipe::new(answer, stream.map_err(|_| Cancelled)?);
     let mut is_downloading = has_body;
+    let mut time_limit = TimeLimit::new(if is_call {
+        LAST_MESSAGE_TIME
+    } else {
+        FINISH_TIME
+    });
     let result = poll_fn(|context| {
         // Each direction goes on while the other one is stalled, or has ended.
         drive_upload(&mut upload, session, context);
@@ -60,6 +71,9 @@ pub(super) async fn serve(
             let progress = download.poll(context);
             session.with_lease(|lease| lease.count_bytes([0, std::mem::take(&mut download.sent)]));
             is_downloading = progress?.is_pending();
+            if download.is_stalled() {
+                download.body.gather(context);
+            }
         }
         if !is_downloading && upload.is_none() {
             return Poll::Ready(Ok(()));
@@ -75,7 +89,12 @@ pub(super) async fn serve(
     })
     .await;
     if is_downloading && let Err(Break::Sender(cause)) = result {
-        cut(&mut download, &cause, is_call);
+        let error = if session.must_stop() {
+            OwnError::ENDED
+        } else {
+            OwnError::CUT
+        };
+        cut(&mut download, &cause, is_call.then_some(error));
     }
     Ok(())
 }
@@ -91,34 +110,46 @@ fn invite_body(request: &mut Request<RecvStream>, respond: &mut SendResponse<Byt
     }
 }
 
-/// Ends an answer that has begun, so that it does not look complete.
-fn cut(download: &mut Pipe<Answer>, cause: &BodyError, is_call: bool) {
+/// Ends an answer that has begun, so that it does not look complete. A call gets `status`.
+fn cut(download: &mut Pipe<Answer>, cause: &BodyError, status: Option<OwnError>) {
     let reset = cause.downcast_ref::<h2::Error>().filter(|it| it.is_reset());
-    match reset.and_then(h2::Error::reason) {
-        // After the first, the client could accept the answer. After the second, it could repeat a write.
-        Some(Reason::NO_ERROR | Reason::REFUSED_STREAM) | None if is_call => {
-            drop(download.stream.send_trailers(OwnError::CUT.to_trailers()));
-        }
-        Some(Reason::NO_ERROR | Reason::REFUSED_STREAM) | None => {
-            download.stream.send_reset(Reason::INTERNAL_ERROR);
-        }
-        Some(reason) => download.stream.send_reset(reason),
+    // After the first, the client could accept the answer. After the second, it could repeat a write.
+    let may_forward =
+        |reason: &Reason| ![Reason::NO_ERROR, Reason::REFUSED_STREAM].contains(reason);
+    match (
+        reset.and_then(h2::Error::reason).filter(may_forward),
+        status,
+    ) {
+        (None, Some(status)) => drop(download.stream.send_trailers(status.to_trailers())),
+        (reason, _) => download
+            .stream
+            .send_reset(reason.unwrap_or(Reason::INTERNAL_ERROR)),
     }
 }
 
 /// Ends a stream that has had its time when the agent stops. Otherwise, it would keep its connection open,
 /// and the clients that have reconnected would wait longer for the next agent.
-#[derive(Default)]
-struct TimeLimit(Option<Pin<Box<Sleep>>>);
+struct TimeLimit {
+    /// The most time from the GOAWAY on. It also ends [`FINISH_TIME`] after the request began.
+    after_goaway: Duration,
+    timer: Option<Pin<Box<Sleep>>>,
+}
 
 impl TimeLimit {
+    const fn new(after_goaway: Duration) -> Self {
+        Self {
+            after_goaway,
+            timer: None,
+        }
+    }
+
     fn enforce(&mut self, session: &Session, context: &mut Context<'_>) {
         if session.worker.stage.get() == Stage::Holding {
-            let end = session.started.get() + FINISH_TIME;
-            let time = self
-                .0
+            let end = (session.started.get() + FINISH_TIME).min(Instant::now() + self.after_goaway);
+            let timer = self
+                .timer
                 .get_or_insert_with(|| Box::pin(sleep_until(end.into())));
-            if time.as_mut().poll(context).is_ready() {
+            if timer.as_mut().poll(context).is_ready() {
                 session.order.set(Some(Order::Reset));
             }
         }

@@ -79,6 +79,7 @@ impl Client {
         let mut builder = h2::client::Builder::new();
         builder
             .initial_connection_window_size(1 << 24)
+            .data_frame_budget(1 << 30)
             .max_concurrent_reset_streams(10_000);
         let (sender, connection) = builder.handshake(to_async(stream)).await.unwrap();
         let connection = tokio::spawn(connection);
@@ -292,6 +293,46 @@ fn a_stalled_stream_takes_little_memory_and_blocks_no_other() {
 }
 
 #[test]
+fn stalled_streams_of_small_messages_do_not_end_their_connection() {
+    /// Of two streams, h2 would not hold so many.
+    const COUNT: usize = 40_000;
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    run(async {
+        let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
+        let mut streams = Vec::new();
+        for _ in 0..2 {
+            let response = client.call(READ);
+            let mut call = nodes.next().await;
+            let mut events = call.begin();
+            // This fills the client's window.
+            events.send_data(vec![7; 1 << 17].into(), false).unwrap();
+            for _ in 0..COUNT {
+                events.send_data(Bytes::from_static(&[7]), false).unwrap();
+            }
+            events
+                .send_trailers(headers(&[("grpc-status", "0")]))
+                .unwrap();
+            streams.push((response, call));
+        }
+        // The server takes turns among its streams, so this answer ends after most of the messages.
+        let response = client.call(READ);
+        let mut last = nodes.next().await;
+        let mut messages = last.begin();
+        for _ in 0..COUNT {
+            messages.send_data(Bytes::from_static(&[7]), false).unwrap();
+        }
+        messages
+            .send_trailers(headers(&[("grpc-status", "0")]))
+            .unwrap();
+        assert_eq!(status(response).await, "0");
+        for (response, _call) in streams {
+            let (status, body) = outcome(response).await;
+            assert_eq!((&*status, body.len()), ("0", (1 << 17) + COUNT));
+        }
+    });
+}
+
+#[test]
 fn a_write_is_repeated_only_if_it_was_not_applied() {
     let (servers, agent) = cluster::<1>(TO_LEADER);
     run(async {
@@ -441,6 +482,14 @@ fn the_error_names_a_server_without_http2() {
 }
 
 #[test]
+fn the_error_names_a_server_with_only_http2() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    let client = ask(&agent, PUT);
+    reply(&servers, "\0\0\0\x04\0\0\0\0\0");
+    assert!(expect_status(&client, 502).contains("only speaks HTTP/2"));
+}
+
+#[test]
 fn streams_beyond_the_limit_of_a_server_and_other_clients_get_their_own_connections() {
     let (servers, agent) = cluster::<1>(TO_LEADER);
     run(async {
@@ -525,6 +574,10 @@ fn at_the_end_of_the_agent_calls_finish_and_streams_end() {
         let _events = watched.begin();
         agent.signal(Signal::TERM);
         let signalled = Instant::now();
+        sleep(Duration::from_secs(3)).await;
+        let late_watch = client.call(READ);
+        let mut late = nodes.next().await;
+        let _late_events = late.begin();
         // The last of these calls is open when the GOAWAY arrives.
         while client.sender.clone().ready().await.is_ok() {
             let request = Request::post("http://kv/").body(()).unwrap();
@@ -539,7 +592,11 @@ fn at_the_end_of_the_agent_calls_finish_and_streams_end() {
             assert_eq!(status(response).await, "0");
         }
         assert!(signalled.elapsed() >= Duration::from_secs(5));
-        assert!(status(watch).await.starts_with("14 lb:"));
+        for stream in [watch, late_watch] {
+            assert!(status(stream).await.starts_with("14 lb: lb is stopping"));
+        }
+        // The late stream does not get its own 5 s, in which the reconnected clients would wait.
+        assert!(signalled.elapsed() < Duration::from_secs(8));
         client.connection.await.unwrap().unwrap();
     });
     assert!(agent.stop(Signal::TERM).success());

@@ -194,7 +194,7 @@ fn describe_http(plan: &Plan) -> String {
         true => "Each gRPC call gets its own server, by the routes of the two services above. All calls are\n\
                  writes, unless their method is in read_paths.",
         false => "Each HTTP request gets its own server, by the routes of the two services above. GET, HEAD and\n\
-                       OPTIONS are reads, unless their path is in write_paths.",
+                       OPTIONS are reads, unless read_paths or write_paths decides; the system can set both.",
     }
     .to_owned();
     if plan.peers.is_some() {
