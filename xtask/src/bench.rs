@@ -54,6 +54,9 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if options.http.is_some() && options.benches().contains(&Bench::Failover) {
         install_packages(&servers::missing_http_clients())?;
     }
+    if options.grpc.is_some() && options.benches().contains(&Bench::Failover) {
+        install_packages(&["python3-grpcio"])?;
+    }
     let out = workspace.output_directory("bench");
     // If root created the directory, the user could not download programs into it.
     std::fs::create_dir_all(&out)?;

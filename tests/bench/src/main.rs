@@ -39,6 +39,8 @@ fn name(bench: Bench, options: &Options) -> String {
     match bench {
         Bench::E2e if options.http.is_some() => return e2e::http::NAME.to_owned(),
         Bench::Failover if options.http.is_some() => return failover::http::NAME.to_owned(),
+        Bench::E2e if options.grpc.is_some() => return e2e::grpc::NAME.to_owned(),
+        Bench::Failover if options.grpc.is_some() => return failover::http::GRPC_NAME.to_owned(),
         _ => {}
     }
     let value = bench.to_possible_value().expect("no variant is hidden");
@@ -53,6 +55,7 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
             (builds, katran) => realistic::run(effort, builds, katran, &options.cases),
         },
         Bench::E2e if options.http.is_some() => e2e::http::run(effort, &options.builds),
+        Bench::E2e if options.grpc.is_some() => e2e::grpc::run(effort, &options.builds),
         Bench::E2e => e2e::run(effort, &options.ways, &options.loads, &options.builds),
         Bench::Databases => databases::run(effort, &cli.out),
         Bench::Fleet => fleet::run(effort, &options.builds),
@@ -63,6 +66,9 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
         Bench::Cluster => cluster::run(effort),
         Bench::Stalls => stalls::run(effort),
         Bench::Replication => replication::run(effort),
+        Bench::Failover if let Some(scenarios) = &options.grpc => {
+            failover::http::run_grpc(effort, scenarios)
+        }
         Bench::Failover => match (&options.patroni, &options.pools, &options.http) {
             (Some(faults), ..) => failover::patroni::run(effort, faults),
             (_, Some(works), _) => failover::pools::run(works, options, &cli.out),

@@ -15,7 +15,7 @@ pub fn write(
     rows: &[Row],
 ) -> Result<Option<PathBuf>> {
     let tables = match bench {
-        "e2e" | super::e2e::http::NAME => {
+        "e2e" | super::e2e::http::NAME | super::e2e::grpc::NAME => {
             let (times, rates): (Vec<_>, Vec<_>) =
                 rows.iter().cloned().partition(|row| row.unit == "us");
             vec![table(&rates, true), table(&times, true)]

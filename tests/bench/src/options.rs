@@ -50,6 +50,9 @@ pub struct Options {
     /// The scenarios are those of failover. Default: all scenarios.
     #[arg(long, value_name = "SCENARIO", num_args = 0.., require_equals = true, value_delimiter = ',', conflicts_with_all = ["ways", "loads", "scenarios", "patroni", "pools"])]
     pub http: Option<Vec<HttpScenario>>,
+    /// Only for e2e and failover: as --http, but with gRPC. failover then uses etcd and grpcio.
+    #[arg(long, value_name = "SCENARIO", num_args = 0.., require_equals = true, value_delimiter = ',', conflicts_with_all = ["ways", "loads", "scenarios", "patroni", "pools", "http"])]
+    pub grpc: Option<Vec<HttpScenario>>,
     /// Only for --pools: instead, compare lb and HAProxy in these incidents of Patroni, with pools at
     /// 20 and at 500 requests a second. Default: all incidents.
     #[arg(long, value_name = "INCIDENT", num_args = 0.., require_equals = true, value_delimiter = ',', requires = "pools", conflicts_with = "quiet_time")]
@@ -83,7 +86,7 @@ impl Options {
     pub fn benches(&self) -> &[Bench] {
         match self.benches[..] {
             [] if self.patroni.is_some() || self.pools.is_some() => &[Bench::Failover],
-            [] if self.http.is_some() => &[Bench::E2e, Bench::Failover],
+            [] if self.http.is_some() || self.grpc.is_some() => &[Bench::E2e, Bench::Failover],
             [] => Bench::value_variants(),
             _ => &self.benches,
         }
@@ -186,7 +189,7 @@ pub enum Work {
     ReplicaRestart,
 }
 
-/// Planned work or a fault, while HTTP clients write and read.
+/// Planned work or a fault, while HTTP or gRPC clients write and read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum HttpScenario {
     /// Transfer the leadership to another node.

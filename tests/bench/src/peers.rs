@@ -35,6 +35,9 @@ pub(crate) const MAGLEV: &str = "algorithm = \"maglev\"";
 const TCP: &str = "mode tcp";
 const HTTP: &str = "mode http";
 const REUSE: &str = "http-reuse always";
+const H2: &str = "default-server proto h2";
+/// With the default of 64 KiB, a large stream would wait for its window.
+const H2_WINDOW: &str = "tune.h2.initial-window-size 1048576";
 const SPLICE: &str = "option splice-auto";
 const SPLICE_ALWAYS: &str = "option splice-request\n  option splice-response";
 
@@ -73,6 +76,12 @@ pub enum Way {
     HaproxyHttpControl,
     /// That baseline with splicing.
     HaproxyHttpSplice,
+    /// `lb` with `mode = "http"`, for gRPC.
+    LbGrpc,
+    /// The baseline for gRPC: HAProxy with mode http and `proto h2`.
+    HaproxyGrpc,
+    /// A second copy of that baseline.
+    HaproxyGrpcControl,
 }
 
 impl Way {
@@ -96,13 +105,16 @@ impl Way {
         Self::NginxStream,
     ];
 
-    /// The ways that read HTTP.
+    /// The ways for HTTP/1, with the baseline first.
     pub const HTTP: [Self; 4] = [
         Self::HaproxyHttp,
         Self::HaproxyHttpControl,
         Self::HaproxyHttpSplice,
         Self::LbHttp,
     ];
+
+    /// The ways for gRPC, with the baseline first.
+    pub const GRPC: [Self; 3] = [Self::HaproxyGrpc, Self::HaproxyGrpcControl, Self::LbGrpc];
 
     /// The ways that are always measured.
     pub const REFERENCES: [Self; 3] = [Self::Direct, Self::Rewrite, Self::RewriteControl];
@@ -140,6 +152,9 @@ impl Way {
             Self::HaproxyHttp => "HAProxy HTTP",
             Self::HaproxyHttpControl => "HAProxy HTTP, control",
             Self::HaproxyHttpSplice => "HAProxy HTTP, splicing",
+            Self::LbGrpc => "lb gRPC",
+            Self::HaproxyGrpc => "HAProxy gRPC",
+            Self::HaproxyGrpcControl => "HAProxy gRPC, control",
         }
     }
 
@@ -147,7 +162,12 @@ impl Way {
     pub fn runs_lb(self) -> bool {
         matches!(
             self,
-            Self::Lb(_) | Self::LbWithFirewall | Self::LbConnect | Self::LbProxy | Self::LbHttp
+            Self::Lb(_)
+                | Self::LbWithFirewall
+                | Self::LbConnect
+                | Self::LbProxy
+                | Self::LbHttp
+                | Self::LbGrpc
         )
     }
 
@@ -157,6 +177,7 @@ impl Way {
             self,
             Self::LbProxy | Self::Haproxy | Self::HaproxyWithFirewall | Self::NginxStream
         ) || Self::HTTP.contains(&self)
+            || Self::GRPC.contains(&self)
     }
 
     /// Returns the description of the lab.
@@ -217,7 +238,7 @@ impl Way {
                 let cgroup = settings.cgroup.context("the clients have no cgroup")?;
                 lb(lab, self, settings, &format!("cgroup = \"{cgroup}\""))?
             }
-            Self::LbProxy | Self::LbHttp => {
+            Self::LbProxy | Self::LbHttp | Self::LbGrpc => {
                 prepare_host_of_proxy(lab)?;
                 lb(lab, self, settings, "hook = \"none\"")?
             }
@@ -225,6 +246,9 @@ impl Way {
             Self::Haproxy => haproxy(lab, &[TCP, SPLICE])?,
             Self::HaproxyHttp | Self::HaproxyHttpControl => haproxy(lab, &[HTTP, REUSE])?,
             Self::HaproxyHttpSplice => haproxy(lab, &[HTTP, REUSE, SPLICE_ALWAYS])?,
+            Self::HaproxyGrpc | Self::HaproxyGrpcControl => {
+                haproxy(lab, &[HTTP, REUSE, H2, H2_WINDOW])?
+            }
             Self::NginxStream => nginx_stream(lab)?,
         })
     }
@@ -279,7 +303,7 @@ fn lb(lab: &Lab, way: Way, settings: LbSettings<'_>, top: &str) -> Result<Runnin
         top,
         way.client_target(),
         &servers,
-        if way == Way::LbHttp {
+        if matches!(way, Way::LbHttp | Way::LbGrpc) {
             "mode = \"http\""
         } else {
             MAGLEV
@@ -352,13 +376,16 @@ fn nftables(lab: &Lab) -> Result<Running> {
 }
 
 fn haproxy(lab: &Lab, settings: &[&str]) -> Result<Running> {
-    let settings = settings.join("\n  ");
+    let is_global = |setting: &&str| setting.starts_with("tune.");
+    let (global, settings): (Vec<&str>, Vec<&str>) = settings.iter().copied().partition(is_global);
+    let (global, settings) = (global.join("\n  "), settings.join("\n  "));
     let (node, vip) = (address::node(1), address::VIP);
     prepare_host_of_proxy(lab)?;
     let text = format!(
         "global
   maxconn 4000
   fd-hard-limit 20000
+  {global}
 defaults
   {settings}
   timeout connect 5s

@@ -224,6 +224,14 @@ fn bench_failover_splits_an_outage_into_phases_and_loses_no_write() {
     }
 }
 
+/// Returns the result of a scenario of `failover --http` or `--grpc`.
+fn result_of(rows: &[Row], scenario: HttpScenario, what: &str, path: &str) -> f64 {
+    let name = format!("{}: {what}", scenario.name());
+    let row = rows.iter().find(|row| row.name == name && row.path == path);
+    row.unwrap_or_else(|| panic!("no row {name} of {path} in {rows:#?}"))
+        .median
+}
+
 #[test]
 fn bench_failover_counts_the_failed_requests_of_http_clients() {
     privileged!();
@@ -234,12 +242,7 @@ fn bench_failover_counts_the_failed_requests_of_http_clients() {
     let rows = failover::http::run(Effort::Smoke, &[]).expect("the benchmark runs");
     let may_be_zero = |row: &Row| row.name.ends_with(" writes") || row.name.ends_with(" reads");
     check_rows(failover::http::NAME, &rows, may_be_zero);
-    let median = |scenario: HttpScenario, what: &str, path: &str| {
-        let name = format!("{}: {what}", scenario.name());
-        let row = rows.iter().find(|row| row.name == name && row.path == path);
-        row.unwrap_or_else(|| panic!("no row {name} of {path} in {rows:#?}"))
-            .median
-    };
+    let median = |scenario, what: &str, path: &str| result_of(&rows, scenario, what, path);
     assert!(!rows.iter().any(failover::http::shows_harm), "{rows:#?}");
     // HAProxy cannot wait for an election, so these rows show that failures are counted.
     assert!(median(HttpScenario::KillLeader, "failed writes", "HAProxy") > 0.0);
@@ -264,35 +267,82 @@ fn bench_failover_counts_the_failed_requests_of_http_clients() {
 }
 
 #[test]
-fn bench_e2e_compares_the_mode_http_with_haproxy() {
+fn bench_failover_counts_the_failed_calls_of_grpc_clients() {
+    use HttpScenario::{KillLeader, Reload, Restart, RollingRestart, Transfer};
     privileged!();
-    if !has_requirements(&["haproxy"]) {
+    let grpcio = "/usr/lib/python3/dist-packages/grpc/__init__.py";
+    if !has_requirements(&["haproxy", "etcd", "etcdctl", grpcio]) {
         return;
     }
-    let rows = e2e::http::run(Effort::Smoke, &[]).expect("the benchmark runs");
-    let row_keys = check_rows(e2e::http::NAME, &rows, |row| row.name == "errors");
-    for path in ["lb http", "HAProxy HTTP, control"] {
-        for (name, unit) in [
-            ("CPU, 1 connection", "us"),
-            ("CPU, 32 connections", "us"),
-            ("CPU, 1000 connections", "us"),
-            ("download", "Gbit/s"),
-            ("upload", "Gbit/s"),
-            ("short connections", "1/s"),
-        ] {
+    let scenarios = [Transfer, RollingRestart, KillLeader, Reload, Restart];
+    let rows = failover::http::run_grpc(Effort::Smoke, &scenarios).expect("the benchmark runs");
+    let may_be_zero = |row: &Row| row.unit == "count" && !row.name.ends_with("requests");
+    check_rows(failover::http::GRPC_NAME, &rows, may_be_zero);
+    assert!(!rows.iter().any(failover::http::shows_harm), "{rows:#?}");
+    let count = |scenario, what| result_of(&rows, scenario, what, "lb");
+    for scenario in scenarios {
+        assert_eq!(count(scenario, "failed reads"), 0.0, "{scenario:?}");
+    }
+    for scenario in [Transfer, Reload] {
+        assert_eq!(count(scenario, "ended watches"), 0.0, "{scenario:?}");
+    }
+    for scenario in [Reload, Restart] {
+        assert_eq!(count(scenario, "failed writes"), 0.0, "{scenario:?}");
+    }
+    // Streams end in a restart, so this row shows that their ends are counted.
+    assert!(count(Restart, "ended watches") > 0.0);
+}
+
+/// Checks that `lb` and the control have these rows and the rates, with ratios to `baseline`.
+fn check_comparison(bench: &str, rows: &[Row], [lb, baseline]: [&str; 2], own: &[(&str, &str)]) {
+    let row_keys = check_rows(bench, rows, |row| row.name == "errors");
+    let rates = [("download", "Gbit/s"), ("upload", "Gbit/s")];
+    for path in [lb, &format!("{baseline}, control")] {
+        for &(name, unit) in own.iter().chain(&rates) {
             assert!(
                 row_keys.contains(&row_key(name, path, unit)),
                 "{name}, {path}"
             );
         }
     }
-    for row in &rows {
+    for row in rows {
         if row.name == "errors" {
             assert_eq!(row.max, 0.0, "{row:?}");
-        } else if row.path != "HAProxy HTTP" {
-            assert_eq!(row.ratio_to.as_deref(), Some("HAProxy HTTP"), "{row:?}");
+        } else if row.path != baseline {
+            assert_eq!(row.ratio_to.as_deref(), Some(baseline), "{row:?}");
         }
     }
+}
+
+#[test]
+fn bench_e2e_compares_the_mode_http_with_haproxy() {
+    privileged!();
+    if !has_requirements(&["haproxy"]) {
+        return;
+    }
+    let rows = e2e::http::run(Effort::Smoke, &[]).expect("the benchmark runs");
+    let names = [
+        ("CPU, 1 connection", "us"),
+        ("CPU, 32 connections", "us"),
+        ("CPU, 1000 connections", "us"),
+        ("short connections", "1/s"),
+    ];
+    check_comparison(e2e::http::NAME, &rows, ["lb http", "HAProxy HTTP"], &names);
+}
+
+#[test]
+fn bench_e2e_compares_grpc_with_haproxy() {
+    privileged!();
+    if !has_requirements(&["haproxy"]) {
+        return;
+    }
+    let rows = e2e::grpc::run(Effort::Smoke, &[]).expect("the benchmark runs");
+    let names = [
+        ("CPU, 1 stream", "us"),
+        ("CPU, 32 streams", "us"),
+        ("CPU, 32 connections", "us"),
+    ];
+    check_comparison(e2e::grpc::NAME, &rows, ["lb gRPC", "HAProxy gRPC"], &names);
 }
 
 #[test]

@@ -68,6 +68,13 @@ pub struct Counts {
     pub failed: u32,
 }
 
+/// What sends the requests of a path.
+pub trait Source: Send {
+    /// Starts requests for `duration`, at least one for each connection, and waits until all have
+    /// ended. New connections are in the network namespace of the calling thread.
+    fn run(&mut self, duration: Duration) -> io::Result<Counts>;
+}
+
 /// A client of one path.
 #[derive(Debug)]
 pub struct Client {
@@ -102,40 +109,6 @@ impl Client {
             poller: epoll::create(CreateFlags::CLOEXEC)?,
             connections: connections.collect(),
         })
-    }
-
-    /// Starts requests for `duration`, at least one for each connection, and waits until all have
-    /// ended. New connections are in the network namespace of the calling thread.
-    pub fn run(&mut self, duration: Duration) -> io::Result<Counts> {
-        let end = Instant::now() + duration;
-        let mut counts = Counts::default();
-        let mut events = Vec::with_capacity(self.connections.len());
-        let mut may_start = true;
-        loop {
-            for index in 0..self.connections.len() {
-                if may_start && !self.connections[index].is_busy {
-                    self.connections[index].is_busy = true;
-                    self.advance(index, &mut counts);
-                }
-            }
-            let busy = self.connections.iter().filter(|one| one.is_busy).count();
-            if busy > 0 {
-                match epoll::wait(&self.poller, spare_capacity(&mut events), Some(&TIMEOUT)) {
-                    Ok(0) => {
-                        self.connections.fill_with(Connection::default);
-                        counts.failed += busy as u32;
-                    }
-                    Ok(_) | Err(Errno::INTR) => {}
-                    Err(error) => return Err(error.into()),
-                }
-            } else if !may_start {
-                return Ok(counts);
-            }
-            for event in events.drain(..) {
-                self.advance(event.data.u64() as usize, &mut counts);
-            }
-            may_start = Instant::now() < end;
-        }
     }
 
     /// Continues the request of a connection, and counts the request if it has ended.
@@ -197,6 +170,40 @@ impl Client {
     }
 }
 
+impl Source for Client {
+    fn run(&mut self, duration: Duration) -> io::Result<Counts> {
+        let end = Instant::now() + duration;
+        let mut counts = Counts::default();
+        let mut events = Vec::with_capacity(self.connections.len());
+        let mut may_start = true;
+        loop {
+            for index in 0..self.connections.len() {
+                if may_start && !self.connections[index].is_busy {
+                    self.connections[index].is_busy = true;
+                    self.advance(index, &mut counts);
+                }
+            }
+            let busy = self.connections.iter().filter(|one| one.is_busy).count();
+            if busy > 0 {
+                match epoll::wait(&self.poller, spare_capacity(&mut events), Some(&TIMEOUT)) {
+                    Ok(0) => {
+                        self.connections.fill_with(Connection::default);
+                        counts.failed += busy as u32;
+                    }
+                    Ok(_) | Err(Errno::INTR) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            } else if !may_start {
+                return Ok(counts);
+            }
+            for event in events.drain(..) {
+                self.advance(event.data.u64() as usize, &mut counts);
+            }
+            may_start = Instant::now() < end;
+        }
+    }
+}
+
 fn unless_blocked(outcome: io::Result<usize>) -> io::Result<Option<usize>> {
     match outcome {
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(None),
@@ -219,7 +226,7 @@ mod tests {
     use std::net::{Ipv4Addr, TcpListener};
     use std::thread;
 
-    use super::super::server::Server;
+    use super::super::server::{Protocol, Server};
     use super::*;
 
     fn client_and_listener(length: usize, keep_alive: bool) -> (Client, TcpListener) {
@@ -234,7 +241,7 @@ mod tests {
     fn each_connection_completes_a_request_in_the_shortest_turn() {
         for (length, keep_alive) in [(40, false), (40, true), (8 << 20, true)] {
             let (mut client, listener) = client_and_listener(length, keep_alive);
-            let _server = Server::with_listener(listener, false).unwrap();
+            let _server = Server::with_listener(listener, Protocol::Plain).unwrap();
             for _ in 0..2 {
                 let counts = client.run(Duration::ZERO).unwrap();
                 assert_eq!((counts.answered, counts.failed), (3, 0));

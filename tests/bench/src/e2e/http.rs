@@ -1,11 +1,13 @@
 //! `e2e --http`: the speed of the mode `http`, beside HAProxy in the same mode.
 
+use std::io;
+use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use lb_lab::wait::interrupted;
 
-use super::client::{Client, Requests};
+use super::client::{Client, Requests, Source};
 use super::path::{Choice, Path, Turn};
 use super::server::{LARGE_BODY, SMALL_BODY};
 use super::{Metric, gigabits, rate, rows_of_metric, with_builds};
@@ -24,11 +26,13 @@ const TURN: Duration = Duration::from_millis(100);
 const HEADERS: &str =
     "Host: bench\r\nUser-Agent: bench/1.0\r\nAccept: */*\r\nAccept-Encoding: gzip\r\n";
 
+/// Returns the CPU time of the proxy for one request, in microseconds.
+pub(super) fn cpu(turn: &Turn) -> f64 {
+    turn.proxy_time.as_secs_f64() * 1e6 / f64::from(turn.counts.answered)
+}
+
 /// What the client sends, and the rows for it.
 fn loads() -> [(Requests, Vec<Metric>); 6] {
-    fn cpu(turn: &Turn) -> f64 {
-        turn.proxy_time.as_secs_f64() * 1e6 / f64::from(turn.counts.answered)
-    }
     let requests = |connections, line: &str, rest: &str, body| Requests {
         connections,
         request: format!("{line} HTTP/1.1\r\n{HEADERS}{rest}").into(),
@@ -71,6 +75,17 @@ fn loads() -> [(Requests, Vec<Metric>); 6] {
 
 /// Measures all loads, with `lb` also in each of `builds`.
 pub fn run(effort: Effort, builds: &[Build]) -> Result<Vec<Row>> {
+    compare(NAME, effort, (&Way::HTTP, builds), &loads(), Client::new)
+}
+
+/// Measures each load in turns. The first of `ways` is the baseline.
+pub(super) fn compare<L: Clone, S: Source>(
+    bench: &str,
+    effort: Effort,
+    (ways, builds): (&[Way], &[Build]),
+    loads: &[(L, Vec<Metric>)],
+    new_client: fn(SocketAddrV4, L) -> io::Result<S>,
+) -> Result<Vec<Row>> {
     let (rounds, seconds) = match effort {
         Effort::Full => (usize::MAX, 25),
         Effort::Quick => (usize::MAX, 12),
@@ -79,7 +94,7 @@ pub fn run(effort: Effort, builds: &[Build]) -> Result<Vec<Row>> {
     let time = Duration::from_secs(seconds);
     crate::raise_file_limit()?;
     let cores = Cores::new()?;
-    let choices = with_builds(Way::HTTP, builds);
+    let choices = with_builds(ways.iter().copied(), builds);
     let _spare = Path::start_spare(&cores)?;
     let start = |choice: &Choice<'_>| {
         let path = Path::start(*choice, None, &cores);
@@ -87,8 +102,8 @@ pub fn run(effort: Effort, builds: &[Build]) -> Result<Vec<Row>> {
     };
     let paths = choices.iter().map(start).collect::<Result<Vec<_>>>()?;
     let (mut rows, mut errors) = (Vec::new(), vec![0; paths.len()]);
-    for (requests, metrics) in loads().iter().take_while(|_| !interrupted()) {
-        let client = |path: &Path| Client::new(path.target, requests.clone());
+    for (requests, metrics) in loads.iter().take_while(|_| !interrupted()) {
+        let client = |path: &Path| new_client(path.target, requests.clone());
         let mut clients = paths.iter().map(client).collect::<Result<Vec<_>, _>>()?;
         let turns = cores.on_measured(|| {
             turns::measure(paths.len(), Limit { rounds, time }, |index| {
@@ -99,11 +114,11 @@ pub fn run(effort: Effort, builds: &[Build]) -> Result<Vec<Row>> {
                 Ok(turn)
             })
         })?;
-        let baseline = (NAME, Way::HaproxyHttp);
+        let baseline = (bench, ways[0]);
         for metric in metrics {
             rows.extend(rows_of_metric(baseline, metric, &choices, &turns));
         }
     }
-    rows.extend(super::rows_of_errors(NAME, &choices, &errors));
+    rows.extend(super::rows_of_errors(bench, &choices, &errors));
     Ok(rows)
 }

@@ -3,9 +3,10 @@
 //!
 //! All paths exist at the same time, each in its own lab, and take [`turns`]. Client, server and a
 //! proxy share one core, so the rate is limited by the total CPU time that a request needs.
-//! [`http`] does the same for proxies that read HTTP.
+//! [`http`] and [`grpc`] do the same for proxies that read HTTP.
 
 mod client;
+pub mod grpc;
 pub mod http;
 mod path;
 pub(crate) mod server;

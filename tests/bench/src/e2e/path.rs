@@ -10,8 +10,8 @@ use lb_lab::wait::wait_for;
 use nix::time::{ClockId, clock_getcpuclockid};
 use nix::unistd::Pid;
 
-use super::client::{Client, Counts};
-use super::server::Server;
+use super::client::{Counts, Source};
+use super::server::{Protocol, Server};
 use crate::cores::Cores;
 use crate::options::Build;
 use crate::peers::{LbSettings, Running, START_TIMEOUT, Way};
@@ -65,7 +65,11 @@ impl Path {
     /// Creates the lab, and waits until the client can connect. The client runs in `cgroup`.
     pub fn start(choice: Choice<'_>, cgroup: Option<ThreadCgroup>, cores: &Cores) -> Result<Self> {
         let way = choice.way;
-        let is_http = Way::HTTP.contains(&way);
+        let protocol = match way {
+            _ if Way::HTTP.contains(&way) => Protocol::Http,
+            _ if Way::GRPC.contains(&way) => Protocol::Grpc,
+            _ => Protocol::Plain,
+        };
         let lab = Lab::new(&way.spec())?;
         // Do not inherit the host's congestion control. With BBR, which some hosts use, the rates
         // would depend on its pacing.
@@ -79,14 +83,14 @@ impl Path {
         let _ = lab
             .switch()
             .set_sysctl("bridge/bridge-nf-call-iptables", "0");
-        let server = cores.on_measured(|| Ok(Server::start(lab.node(1), is_http)?))?;
+        let server = cores.on_measured(|| Ok(Server::start(lab.node(1), protocol)?))?;
         let settings = LbSettings {
             program: choice.build.map(|build| build.program.as_path()),
             cgroup: cgroup.as_ref().map(ThreadCgroup::path),
         };
         let mut proxy_clock = None;
         let balancer = match way.is_proxy() {
-            true if is_http => cores.on_second(|| way.start(&lab, settings))?,
+            true if protocol != Protocol::Plain => cores.on_second(|| way.start(&lab, settings))?,
             true => cores.on_measured(|| way.start(&lab, settings))?,
             // An agent works by the clock, so it would take its time from the turns of any path.
             false => cores.on_others(|| way.start(&lab, settings))?,
@@ -115,7 +119,7 @@ impl Path {
     }
 
     /// Lets `client` start requests for `duration`.
-    pub fn turn(&self, client: &mut Client, duration: Duration) -> Result<Turn> {
+    pub fn turn(&self, client: &mut impl Source, duration: Duration) -> Result<Turn> {
         let program_time =
             || -> Duration { self.programs().iter().map(ProgramInfo::run_time).sum() };
         let program_start = program_time();

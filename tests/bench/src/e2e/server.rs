@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use rustix::net::sockopt::set_tcp_nodelay;
 use rustix::net::{SocketFlags, accept_with, listen};
 
+use super::grpc;
 use crate::peers::PORT;
 
 /// The server answers when it has read this byte, and keeps the connection.
@@ -31,6 +32,17 @@ pub const LARGE_BODY: usize = 1 << 20;
 /// The size of the buffers for reading.
 pub const READ_LENGTH: usize = 1 << 17;
 
+/// What a server speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    /// Requests that end with a marker.
+    Plain,
+    /// HTTP/1.1.
+    Http,
+    /// gRPC.
+    Grpc,
+}
+
 /// A running server. Dropping it ends its thread.
 #[derive(Debug)]
 pub struct Server {
@@ -40,19 +52,23 @@ pub struct Server {
 
 impl Server {
     /// Starts a server on [`PORT`] of `host`.
-    pub fn start(host: &Namespace, is_http: bool) -> io::Result<Self> {
+    pub fn start(host: &Namespace, protocol: Protocol) -> io::Result<Self> {
         let listener = host.enter(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)))?;
-        Self::with_listener(listener, is_http)
+        Self::with_listener(listener, protocol)
     }
 
-    pub(super) fn with_listener(listener: TcpListener, is_http: bool) -> io::Result<Self> {
+    pub(super) fn with_listener(listener: TcpListener, protocol: Protocol) -> io::Result<Self> {
         listen(&listener, 4096)?;
         // The connections inherit this. The end of a large body must not wait for an ACK.
-        set_tcp_nodelay(&listener, is_http)?;
+        set_tcp_nodelay(&listener, protocol != Protocol::Plain)?;
         listener.set_nonblocking(true)?;
         let (stop, stopped) = UnixStream::pair()?;
         let thread = thread::spawn(move || {
-            if let Err(error) = serve(&listener, &stopped, is_http) {
+            let outcome = match protocol {
+                Protocol::Grpc => grpc::server::serve(listener, stopped),
+                _ => serve(&listener, &stopped, protocol == Protocol::Http),
+            };
+            if let Err(error) = outcome {
                 eprintln!("the server has failed: {error}");
             }
         });

@@ -10,7 +10,7 @@
 //! - [`breakdown`], [`table`], [`timeline`], [`picture`]: create the results, rows and figures.
 //! - [`patroni`]: the failover of PostgreSQL, with its own cluster and rivals.
 //! - [`pools`]: real connection pools during planned work.
-//! - [`http`]: real HTTP clients, through the mode `http`.
+//! - [`http`]: real HTTP and gRPC clients, through the mode `http`.
 
 pub mod breakdown;
 pub mod compared_balancer;

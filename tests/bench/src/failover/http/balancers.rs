@@ -6,10 +6,10 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use lb_lab::balancer::Balancer;
-use lb_lab::cluster::{HEALTH_PORT, api_address};
 use lb_lab::lab::{Lab, Process, address};
 
 use super::NODES;
+use super::cluster::Cluster;
 
 /// A balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,22 +45,25 @@ impl Way {
 #[derive(Debug)]
 pub(super) struct Balancers {
     pub(super) lb: Balancer,
+    lb_toml: String,
     has_forwarded_for: bool,
     pub(super) haproxy: Process,
 }
 
 impl Balancers {
     /// Does not wait until the balancers serve.
-    pub(super) fn start(lab: &Lab) -> Result<Self> {
-        let mut lb = Balancer::with_configuration(lab, &lb_toml(false))?;
+    pub(super) fn start<C: Cluster>(lab: &Lab) -> Result<Self> {
+        let lb_toml = C::lb_toml(lab)?;
+        let mut lb = Balancer::with_configuration(lab, &lb_toml)?;
         lb.use_descriptor_store()?;
         lb.start_process()?;
         let file = lab.run_directory().join("haproxy.cfg");
-        fs::write(&file, haproxy_cfg())?;
+        fs::write(&file, haproxy_cfg(&C::haproxy_routes()))?;
         let mut command = Command::new("haproxy");
         command.arg("-db").arg("-f").arg(&file);
         Ok(Self {
             lb,
+            lb_toml,
             has_forwarded_for: false,
             haproxy: lab.balancer().spawn(command, &file.with_extension("log"))?,
         })
@@ -69,7 +72,11 @@ impl Balancers {
     /// Changes a key of the service, so that the reload has something to apply.
     pub(super) fn reload_lb(&mut self) -> Result<()> {
         self.has_forwarded_for ^= true;
-        fs::write(self.lb.configuration(), lb_toml(self.has_forwarded_for))?;
+        let toml = format!(
+            "{}forwarded_for = {}\n",
+            self.lb_toml, self.has_forwarded_for
+        );
+        fs::write(self.lb.configuration(), toml)?;
         self.lb.reload().map(drop)
     }
 
@@ -81,35 +88,13 @@ impl Balancers {
     }
 }
 
-fn lb_toml(forwarded_for: bool) -> String {
-    let servers = NODES.map(|id| address::node(id).to_string());
-    let listen = Way::Lb.address();
-    format!(
-        r#"hook = "none"
-[pool.kv]
-system = "raft-node"
-server = {servers:?}
-[service.api]
-listen = "{listen}"
-pool = "kv"
-mode = "http"
-route = "leader"
-reads = "replicas-first"
-forwarded_for = {forwarded_for}
-"#
-    )
+/// Returns a line of HAProxy's file for each node.
+pub(super) fn for_each_node(line: fn(usize) -> String) -> String {
+    NODES.map(line).join("\n  ")
 }
 
 /// Returns a file that hides as many failures as HAProxy can without repeating an applied write.
-///
-/// Until a check finds the next leader, the writes try the other nodes as backup servers. A 503 of
-/// `raft-node` means that the write was not applied, so it is retried.
-fn haproxy_cfg() -> String {
-    let for_each_node = |line: fn(usize, SocketAddrV4) -> String| {
-        NODES.map(|id| line(id, api_address(id))).join("\n  ")
-    };
-    let checked = for_each_node(|id, api| format!("server n{id} {api} check"));
-    let backups = for_each_node(|id, api| format!("server any{id} {api} backup track ready/n{id}"));
+fn haproxy_cfg(routes: &str) -> String {
     let listen = Way::Haproxy.address();
     format!(
         "global
@@ -123,24 +108,10 @@ defaults
   timeout connect 1s
   timeout client 1h
   timeout server 1h
-  default-server port {HEALTH_PORT} inter 100ms rise 1
+  default-server inter 100ms rise 1
 frontend api
   bind {listen}
-  use_backend ready if METH_GET
-  default_backend leader
-backend ready
-  balance roundrobin
-  retry-on all-retryable-errors
-  option httpchk GET /ready
-  default-server fall 2
-  {checked}
-backend leader
-  retry-on conn-failure 503
-  option allbackups
-  option httpchk GET /primary
-  default-server fall 1
-  {checked}
-  {backups}
+  {routes}
 "
     )
 }

@@ -1,4 +1,4 @@
-//! Counts how often each write is in the Raft log. A key-value store would hide a second copy.
+//! Counts how often each write was applied. The value of a key would hide a second copy.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +16,7 @@ use super::{NODES, TIMEOUT};
 pub(super) struct Copies(Vec<BTreeMap<String, usize>>);
 
 impl Copies {
-    /// Reads the logs. A run does not fill their first segment, so no node has deleted entries.
+    /// Reads the logs of `raft-node`. A run does not fill their first segment, so no node has deleted entries.
     pub(super) fn read(lab: &Lab) -> Result<Self> {
         let mut logs = Vec::new();
         for id in NODES {
@@ -34,6 +34,17 @@ impl Copies {
             logs.push(count_writes(&log));
         }
         Ok(Self(logs))
+    }
+
+    /// Reads the output of `etcdctl get --write-out=fields`. Each write has a key of its own, and the
+    /// version of a key counts its changes.
+    pub(super) fn from_versions(fields: &str) -> Self {
+        let version = |key: &str| {
+            let (id, rest) = key.split_once(';')?;
+            let (_, version) = rest.split_once("\"Version\" : ")?;
+            Some((id.to_owned(), version.lines().next()?.parse().ok()?))
+        };
+        Self(vec![fields.split(MARK).filter_map(version).collect()])
     }
 
     /// Returns how often the write `id` was applied. A file also keeps the entries that a later
@@ -63,6 +74,13 @@ mod tests {
         let committed = b"\xffwrite:a-1;\0write:a-12;\xe2write:a-12;";
         let with_replaced = [committed, &b"write:a-1;write:a-2;"[..]].concat();
         let copies = Copies(vec![count_writes(&with_replaced), count_writes(committed)]);
+        assert_eq!(["a-1", "a-12", "a-2"].map(|id| copies.of(id)), [1, 2, 0]);
+    }
+
+    #[test]
+    fn the_version_of_a_key_is_its_number_of_copies() {
+        let key = |id, version| format!("\"Key\" : \"write:{id};\"\n\"Version\" : {version}\n");
+        let copies = Copies::from_versions(&(key("a-1", 1) + &key("a-12", 2)));
         assert_eq!(["a-1", "a-12", "a-2"].map(|id| copies.of(id)), [1, 2, 0]);
     }
 }
