@@ -67,7 +67,8 @@ impl Cluster for Etcd {
     /// Until a check finds the next leader, the writes go to the followers, which forward them. etcd's
     /// `/health` asks for a quorum, and costs too much for a check every 100 ms.
     fn haproxy_routes() -> String {
-        let checked = for_each_node(|id| format!("server n{id} {} check", client_address(id)));
+        let checked =
+            for_each_node(|id| format!("server n{id} {} check check-proto h1", client_address(id)));
         let backups = for_each_node(|id| {
             format!(
                 "server any{id} {} backup track up/n{id}",
@@ -81,13 +82,13 @@ backend up
   balance roundrobin
   retry-on all-retryable-errors
   option httpchk GET /version
-  default-server proto h2 check-proto h1 fall 2
+  default-server proto h2 fall 2
   {checked}
 backend leader
   retry-on conn-failure
   option allbackups
   option httpchk GET /v2/stats/leader
-  default-server proto h2 check-proto h1 fall 1
+  default-server proto h2 fall 1
   {checked}
   {backups}"
         )
