@@ -55,7 +55,7 @@ pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         install_packages(&servers::missing_http_clients())?;
     }
     if options.grpc.is_some() && options.benches().contains(&Bench::Failover) {
-        install_packages(&["python3-grpcio"])?;
+        install_packages(&[servers::GRPCIO.1])?;
     }
     let out = workspace.output_directory("bench");
     // If root created the directory, the user could not download programs into it.

@@ -77,7 +77,7 @@ const HTTP_CLIENTS: [Requirement; 3] = [
 const VIP_DAEMONS: [Requirement; 2] = [("keepalived", "keepalived"), ("bird", "bird2")];
 /// The package `patroni` is content with the library of any one store, such as `python3-pysyncobj`.
 const PATRONI_ETCD: Requirement = ("/usr/lib/python3/dist-packages/etcd", "python3-etcd");
-const GRPCIO: Requirement = ("/usr/lib/python3/dist-packages/grpc", "python3-grpcio");
+pub const GRPCIO: Requirement = ("/usr/lib/python3/dist-packages/grpc", "python3-grpcio");
 const DEBOOTSTRAP: Requirement = ("debootstrap", "debootstrap");
 const PIP: Requirement = ("pip3", "python3-pip");
 const RPM: Requirement = ("rpmbuild", "rpm");
@@ -173,6 +173,7 @@ fn requirements(suite: Suite) -> Vec<Requirement> {
             &DATABASE_BENCHMARKS[..],
             &BENCHMARK_PROGRAMS,
             &HTTP_CLIENTS,
+            &[GRPCIO],
             &VIP_DAEMONS,
         ]
         .concat(),
