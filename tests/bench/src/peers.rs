@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
+use super::e2e::server::{Protocol, Server};
 use super::relay::Relay;
 use lb_lab::balancer::{Balancer, Hook};
 use lb_lab::lab::{Lab, NIC, Namespace, Process, Spec, address, firewall, ip};
@@ -82,6 +83,8 @@ pub enum Way {
     HaproxyGrpc,
     /// A second copy of that baseline.
     HaproxyGrpcControl,
+    /// A relay on hyper without any policy, for gRPC.
+    HyperGrpc,
 }
 
 impl Way {
@@ -114,7 +117,12 @@ impl Way {
     ];
 
     /// The ways for gRPC, with the baseline first.
-    pub const GRPC: [Self; 3] = [Self::HaproxyGrpc, Self::HaproxyGrpcControl, Self::LbGrpc];
+    pub const GRPC: [Self; 4] = [
+        Self::HaproxyGrpc,
+        Self::HaproxyGrpcControl,
+        Self::HyperGrpc,
+        Self::LbGrpc,
+    ];
 
     /// The ways that are always measured.
     pub const REFERENCES: [Self; 3] = [Self::Direct, Self::Rewrite, Self::RewriteControl];
@@ -155,6 +163,7 @@ impl Way {
             Self::LbGrpc => "lb gRPC",
             Self::HaproxyGrpc => "HAProxy gRPC",
             Self::HaproxyGrpcControl => "HAProxy gRPC, control",
+            Self::HyperGrpc => "hyper alone",
         }
     }
 
@@ -249,6 +258,10 @@ impl Way {
             Self::HaproxyGrpc | Self::HaproxyGrpcControl => {
                 haproxy(lab, &[HTTP, REUSE, H2, H2_WINDOW])?
             }
+            Self::HyperGrpc => {
+                prepare_host_of_proxy(lab)?;
+                Running::Thread(Server::start(lab.balancer(), Protocol::GrpcRelay)?)
+            }
             Self::NginxStream => nginx_stream(lab)?,
         })
     }
@@ -274,13 +287,15 @@ pub enum Running {
     Lb(Box<Balancer>),
     /// Another proxy.
     Proxy(Process),
+    /// A proxy in this process.
+    Thread(Server),
 }
 
 impl Running {
     /// Returns the ID of the process, if there is one.
     pub fn pid(&self) -> Option<u32> {
         match self {
-            Self::Nothing | Self::Program(_) => None,
+            Self::Nothing | Self::Program(_) | Self::Thread(_) => None,
             Self::Lb(balancer) => balancer.pid(),
             Self::Proxy(process) => Some(process.pid()),
         }

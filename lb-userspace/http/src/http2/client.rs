@@ -135,14 +135,15 @@ impl Streams {
             return respond.send_reset(Reason::REFUSED_STREAM);
         }
         let streams = Rc::clone(self);
-        spawn_local(async move {
+        // The future is large, and tokio would copy it several times.
+        spawn_local(Box::pin(async move {
             let channels = Rc::clone(&streams.channels);
             let session = streams.connection.for_stream(channels, own_waker().await);
             let session = Registered::new(session);
             if stream::serve(&session, request, respond).await.is_err() {
                 streams.count_cancel();
             }
-        });
+        }));
     }
 
     /// Closes a connection with too many cancelled streams. Its other streams finish, and the client

@@ -98,6 +98,9 @@ impl Path {
         if let Some(pid) = balancer.pid().filter(|_| way.is_proxy()) {
             proxy_clock = Some(clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?);
         }
+        if let Running::Thread(relay) = &balancer {
+            proxy_clock = Some(relay.clock);
+        }
         let path = Self {
             target: way.client_target(),
             proxy_clock,

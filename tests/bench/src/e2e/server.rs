@@ -7,9 +7,12 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::LazyLock;
+use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
 use lb_lab::lab::Namespace;
+use nix::time::ClockId;
+use nix::unistd::gettid;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::io::Errno;
@@ -41,6 +44,8 @@ pub enum Protocol {
     Http,
     /// gRPC.
     Grpc,
+    /// gRPC, which it relays to the first node.
+    GrpcRelay,
 }
 
 /// A running server. Dropping it ends its thread.
@@ -48,13 +53,16 @@ pub enum Protocol {
 pub struct Server {
     stop: UnixStream,
     thread: Option<JoinHandle<()>>,
+    /// The CPU time of its thread.
+    pub clock: ClockId,
 }
 
 impl Server {
     /// Starts a server on [`PORT`] of `host`.
     pub fn start(host: &Namespace, protocol: Protocol) -> io::Result<Self> {
-        let listener = host.enter(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)))?;
-        Self::with_listener(listener, protocol)
+        host.enter(|| {
+            Self::with_listener(TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?, protocol)
+        })
     }
 
     pub(super) fn with_listener(listener: TcpListener, protocol: Protocol) -> io::Result<Self> {
@@ -63,16 +71,22 @@ impl Server {
         set_tcp_nodelay(&listener, protocol != Protocol::Plain)?;
         listener.set_nonblocking(true)?;
         let (stop, stopped) = UnixStream::pair()?;
+        let (own_id, thread_id) = mpsc::channel();
         let thread = thread::spawn(move || {
+            let _ = own_id.send(gettid());
             let outcome = match protocol {
                 Protocol::Grpc => grpc::server::serve(listener, stopped),
+                Protocol::GrpcRelay => grpc::relay::serve(listener, stopped),
                 _ => serve(&listener, &stopped, protocol == Protocol::Http),
             };
             if let Err(error) = outcome {
                 eprintln!("the server has failed: {error}");
             }
         });
+        let thread_id = thread_id.recv().map_err(io::Error::other)?;
         Ok(Self {
+            // The kernel's MAKE_THREAD_CPUCLOCK, with CPUCLOCK_SCHED.
+            clock: ClockId::from_raw(!thread_id.as_raw() << 3 | 6),
             stop,
             thread: Some(thread),
         })

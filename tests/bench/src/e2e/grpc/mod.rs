@@ -1,6 +1,7 @@
 //! `e2e --grpc`: the speed of gRPC calls in the mode `http`, beside HAProxy with `proto h2`.
 
 mod client;
+pub(super) mod relay;
 pub(super) mod server;
 
 use std::io;

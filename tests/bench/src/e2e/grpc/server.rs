@@ -18,13 +18,22 @@ use crate::e2e::server::{LARGE_BODY, SMALL_BODY};
 
 /// Serves until `stopped` has a byte.
 pub fn serve(listener: TcpListener, stopped: UnixStream) -> io::Result<()> {
+    accept_until(listener, stopped, serve_connection)
+}
+
+/// Gives each connection to `serve`, until `stopped` has a byte.
+pub(super) fn accept_until<F: Future<Output = Result<()>> + Send + 'static>(
+    listener: TcpListener,
+    stopped: UnixStream,
+    serve: fn(TcpStream) -> F,
+) -> io::Result<()> {
     stopped.set_nonblocking(true)?;
     runtime()?.block_on(async {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let mut stopped = tokio::net::UnixStream::from_std(stopped)?;
         loop {
             tokio::select! {
-                accepted = listener.accept() => drop(tokio::spawn(serve_connection(accepted?.0))),
+                accepted = listener.accept() => drop(tokio::spawn(serve(accepted?.0))),
                 byte = stopped.read_u8() => return byte.map(drop),
             }
         }
