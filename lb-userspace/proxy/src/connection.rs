@@ -34,6 +34,9 @@ use super::{Shared, log};
 /// Most connections end before this age, and so need no timeout and no keepalives.
 const FIRST_SAMPLE_US: u64 = 250_000;
 
+/// How often a drain looks at a connection that only the server has closed.
+const SERVER_FIN_SAMPLE_US: u64 = 500_000;
+
 /// A client, before it belongs to a thread.
 pub(super) struct Client {
     pub(super) socket: OwnedFd,
@@ -177,11 +180,8 @@ impl Connection {
 
     /// Ends a connection that is idle, or quiet in a drain.
     fn sample(&mut self, context: &Context) -> Step<Ending> {
-        if self
-            .quiet_sample_us
-            .is_some_and(|time| time <= context.now_us)
-            && self.is_closed_quietly(context)
-        {
+        let is_due = self.quiet_sample_us.is_some_and(|it| it <= context.now_us);
+        if (is_due || self.relay.has_server_fin()) && self.is_closed_quietly(context) {
             // If a request arrives now, `close` alone would send a RST without a FIN.
             let _ = shutdown(&self.parts.client.socket, Shutdown::Write);
             return Step::Done(Ok(EndKind::QuietClose));
@@ -233,8 +233,8 @@ impl Connection {
         else {
             return false;
         };
-        // After a FIN, the other end closes the connection when it is done.
-        let is_flushed = !self.relay.is_closing() && !streams.iter().any(Stream::has_backlog);
+        let has_backlog = streams.iter().any(Stream::has_backlog);
+        let is_sending = || [&client.socket, server].into_iter().any(has_queued_bytes);
         let mut time = Duration::from_millis(last_active.milliseconds_before(clock::now()));
         let answer = streams[End::Server]
             .bytes
@@ -243,6 +243,14 @@ impl Connection {
             // A slow client takes it from the send buffer long after the server has sent it.
             time = time.min(since_last_data(&client.socket).unwrap_or(time));
         }
+        if self.relay.has_server_fin()
+            && let Some(needed) = order.rule.silence_after_server_fin()
+        {
+            self.quiet_sample_us = Some(context.now_us + SERVER_FIN_SAMPLE_US);
+            return time >= needed && !has_backlog && !is_sending();
+        }
+        // After a FIN, the other end closes the connection when it is done.
+        let is_flushed = !self.relay.is_closing() && !has_backlog;
         let silence = is_flushed.then_some(Silence {
             time,
             is_answered: *last_speaker == End::Server,
@@ -252,9 +260,7 @@ impl Connection {
         let silence = silence.filter(|it| it.is_answered || it.time >= SHORT_SILENCE);
         let pause = order.rule.next_sample(Instant::now());
         self.quiet_sample_us = pause.map(|pause| context.now_us + pause.as_micros() as u64);
-        order.permits([client.request.client, source], silence)
-            && ![&client.socket, server].into_iter().any(has_queued_bytes)
-            && order.take_one()
+        order.permits([client.request.client, source], silence) && !is_sending() && order.take_one()
     }
 
     /// Returns the connection for `lb flows`, if it has a server.
@@ -275,6 +281,7 @@ impl Connection {
                 None if self.relay.is_closing() => ConnectionState::Closing,
                 None => ConnectionState::Established,
             },
+            has_server_fin: self.relay.has_server_fin(),
             idle_ms: self.parts.last_active.milliseconds_before(now),
         })
     }

@@ -284,6 +284,7 @@ pub(super) fn describe(request: &OpenRequest) -> Connection {
             Some(_) => ConnectionState::Established,
             None => ConnectionState::Opening,
         },
+        has_server_fin: false,
         idle_ms: request.started.elapsed().as_millis() as u64,
     }
 }

@@ -1,10 +1,10 @@
 //! Tests that a drain and `lb rebalance` close connections between two requests.
 
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lb_tests::balancer::{DataPath, POOL, READ_SERVICE, WRITE_SERVICE};
 use lb_tests::fake::ReportedRole;
@@ -19,6 +19,8 @@ test_each_data_path!(
     each_request_that_reaches_the_server_is_answered,
     the_deadline_and_a_new_leader_still_reset_connections,
     a_rebalance_closes_just_enough_connections,
+    a_drain_does_not_wait_for_a_silent_client_of_a_closed_connection,
+    a_pause_does_not_take_a_closed_connection_for_work,
 );
 
 /// A site whose test has the server's end of each connection to the write service.
@@ -115,6 +117,47 @@ fn check_drain(service: &Service, from: &Namespace) {
 fn a_drain_closes_each_connection_after_its_answer(path: DataPath) {
     let service = Service::start(Site::on(path), "50ms");
     check_drain(&service, service.site.client());
+}
+
+/// Much shorter than the deadlines of these tests.
+const SOON: Duration = Duration::from_secs(25);
+
+fn a_drain_does_not_wait_for_a_silent_client_of_a_closed_connection(path: DataPath) {
+    let service = Service::start(Site::on(path), "auto");
+    let [pooled, unread, upload] =
+        [(); 3].map(|()| service.connect(service.site.client()).request());
+    drop(pooled.server);
+    let start = Instant::now();
+    service.drain(&["--deadline", "1m"]);
+    (&unread.server).write_all(b"answer").unwrap();
+    drop(unread.server);
+    upload.server.shutdown(Shutdown::Write).unwrap();
+    for _ in 0..14 {
+        send(&upload.client, &upload.server);
+        thread::sleep(Duration::from_millis(500));
+    }
+    service.drain(&["--wait"]);
+    assert!(start.elapsed() < SOON);
+    let mut answer = [0; 6];
+    (&unread.client).read_exact(&mut answer).unwrap();
+    assert_eq!(&answer, b"answer");
+}
+
+fn a_pause_does_not_take_a_closed_connection_for_work(path: DataPath) {
+    let service = Service::start(Site::on(path), "auto");
+    let pooled = service.connect(service.site.client()).request().answer();
+    drop(pooled.server);
+    let start = Instant::now();
+    let pause = [
+        "pause",
+        WRITE_SERVICE,
+        "--drain",
+        "--wait",
+        "--timeout",
+        "2m",
+    ];
+    service.site.lb_output(&pause);
+    assert!(start.elapsed() < SOON);
 }
 
 #[test]

@@ -237,6 +237,17 @@ impl CloseRule {
             && self.state_in(list, addresses) == SessionState::Waiting
     }
 
+    /// Returns the silence after which a connection ends that only its server has closed. A pool keeps
+    /// such a socket until it needs it. But a client that still sends may be finishing an upload.
+    pub fn silence_after_server_fin(&self) -> Option<Duration> {
+        let silence = |condition: &Condition| match condition.timer {
+            Timer::Off | Timer::AfterReading(_) | Timer::After(Duration::MAX) => None,
+            Timer::Before(_) => Some(LONG_SILENCE),
+            Timer::After(time) => Some(time.max(LONG_SILENCE)),
+        };
+        self.conditions.iter().filter_map(silence).min()
+    }
+
     /// Returns true if a pause need not wait for a session in this state, however much it is used.
     pub fn ends_soon(&self, state: SessionState) -> bool {
         let mut conditions = self.conditions.iter();

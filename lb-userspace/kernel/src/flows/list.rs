@@ -114,6 +114,8 @@ pub struct Connection {
     pub server: SocketAddr,
     /// The state.
     pub state: ConnectionState,
+    /// True if the server has sent its FIN, and a drain ends the connection once it is silent.
+    pub has_server_fin: bool,
     /// Milliseconds since the client's last segment.
     pub idle_ms: u64,
 }
@@ -223,6 +225,7 @@ impl ConnectionList {
             snat: socket_address(server_key.source, server_key.source_port),
             server: socket_address(server_key.destination, server_key.destination_port),
             state,
+            has_server_fin: flow.progress().contains(Progress::SERVER_FIN),
             idle_ms: flow.last_seen.milliseconds_before(clock::now()),
         });
         // Sort rarely: only when there are twice as many connections as needed.

@@ -57,6 +57,7 @@ pub use table::FlowMaps;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 
+use crate::quiet::QuietOrders;
 use crate::worker::Worker;
 
 /// Time between two sweeps.
@@ -112,6 +113,7 @@ impl Sweep {
 #[derive(Debug)]
 enum Command {
     SetTimeouts(FlowTimeouts),
+    SetDrains(BTreeMap<TargetId, Duration>),
     List(
         ConnectionFilter,
         oneshot::Sender<io::Result<ConnectionList>>,
@@ -164,6 +166,14 @@ impl FlowSweeper {
     /// Changes the timeouts of connections.
     pub fn set_timeouts(&self, timeouts: FlowTimeouts) {
         self.worker.send(Command::SetTimeouts(timeouts));
+    }
+
+    /// Replaces [`FlowTimeouts::after_server_fin`] with the times of these orders.
+    pub fn set_drains(&self, orders: &QuietOrders) {
+        let timeouts = orders
+            .iter()
+            .filter_map(|(&id, order)| Some((id, order.rule.silence_after_server_fin()?)));
+        self.worker.send(Command::SetDrains(timeouts.collect()));
     }
 
     /// Resets all connections of `targets`. The caller must first increment the generations of
@@ -223,6 +233,7 @@ impl SweepWorker {
                 .recv_timeout(next_sweep.saturating_duration_since(Instant::now()))
             {
                 Ok(Command::SetTimeouts(timeouts)) => self.timeouts.update(timeouts),
+                Ok(Command::SetDrains(timeouts)) => self.timeouts.after_server_fin = timeouts,
                 Ok(Command::List(filter, reply)) => {
                     let _ = reply.send(list::list(&self.table, &filter));
                 }

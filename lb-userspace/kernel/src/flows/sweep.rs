@@ -43,6 +43,8 @@ pub struct FlowTimeouts {
     pub closed: Timeouts,
     /// The rules for the open connections of each service.
     pub idle: BTreeMap<ServiceId, IdlePolicy>,
+    /// For each draining target, the timeout of a connection that only the server has closed.
+    pub after_server_fin: BTreeMap<TargetId, Duration>,
 }
 
 /// When the open connections of a service expire.
@@ -88,12 +90,21 @@ impl FlowTimeouts {
         self.idle.get(&service).unwrap_or(&IdlePolicy::REMOVED)
     }
 
+    /// Returns the timeout that a drain gives an open connection. Another balancer reports its connections
+    /// too rarely for such a timeout, and ends them itself.
+    fn timeout_in_drain<A: Address>(&self, flow: &Flow<A>) -> Option<Duration> {
+        let applies = flow.progress().contains(Progress::SERVER_FIN)
+            && !flow.progress().is_closed()
+            && ReplicaMark::of(flow).is_none();
+        applies.then(|| self.after_server_fin.get(&flow.target()).copied())?
+    }
+
     /// Returns how long a connection may stay without a segment, and what happens when it expires.
     fn timeout(&self, policy: &IdlePolicy, progress: Progress) -> (Duration, OnIdle) {
         let (idle, on_idle) = (policy.timeout, policy.action);
         let closed = match CloseKind::of(progress) {
-            // The server has ended the session. It would count as open, and delay each drain, for as
-            // long as a pool keeps its socket or a client is gone.
+            // The server has ended the session. It would count as open for as long as a pool keeps its
+            // socket or a client is gone.
             None if progress.contains(Progress::SERVER_FIN) => {
                 return (policy.min_timeout.min(idle), on_idle);
             }
@@ -209,7 +220,9 @@ fn sweep_family<A: Family>(
             {
                 (policy.min_timeout, policy.action)
             } else if !is_expired {
-                timeouts.timeout(policy, flow.progress())
+                let (timeout, on_idle) = timeouts.timeout(policy, flow.progress());
+                let in_drain = timeouts.timeout_in_drain(flow);
+                (in_drain.map_or(timeout, |it| it.min(timeout)), on_idle)
             } else if is_confirmed(flow, target) {
                 (Duration::ZERO, OnIdle::Remove)
             } else {

@@ -175,6 +175,7 @@ impl SocketTable {
                         true => socket.state,
                         false => flows::ConnectionState::Stale,
                     },
+                    has_server_fin: false,
                     idle_ms: socket.idle_ms.into(),
                 };
                 connections.insert(socket.cookie, connection);

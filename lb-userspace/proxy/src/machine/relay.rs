@@ -65,6 +65,11 @@ impl Relay {
         self.is_read.contains(&true) || self.reset.is_some()
     }
 
+    /// Returns true if the server's FIN was forwarded, and the client has not closed the connection.
+    pub(crate) fn has_server_fin(&self) -> bool {
+        self.first_closed == Some(End::Server) && self.reset.is_none()
+    }
+
     /// Returns the result if an end has reset the connection, and only its last bytes remain.
     pub(crate) fn reset_by(&self) -> Option<EndKind> {
         self.reset

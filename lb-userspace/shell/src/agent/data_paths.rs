@@ -321,6 +321,7 @@ impl DataPaths {
     pub(super) fn set_quiet_orders(&self, orders: QuietOrders) {
         self.proxy.set_quiet_orders(&orders);
         if let Some(kernel) = &self.kernel {
+            kernel.flow_sweeper.set_drains(&orders);
             kernel.quiet_closer.set_orders(orders);
         }
     }

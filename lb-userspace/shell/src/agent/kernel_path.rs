@@ -52,7 +52,7 @@ pub(super) struct KernelPath {
     pub(super) datapath: Datapath,
     pub(super) tables: Tables,
     pub(super) peer: Option<PeerLink>,
-    flow_sweeper: Arc<FlowSweeper>,
+    pub(super) flow_sweeper: Arc<FlowSweeper>,
     pub(super) socket_resets: SocketResets,
     /// True if the cgroup may have containers, whose connections the agent cannot reset.
     lacks_container_access: bool,
@@ -484,5 +484,6 @@ fn flow_timeouts(config: &Config, installed: &KernelTables) -> FlowTimeouts {
     FlowTimeouts {
         closed: config.timeouts,
         idle: idle_timeouts.collect(),
+        ..FlowTimeouts::default()
     }
 }

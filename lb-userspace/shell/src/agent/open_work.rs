@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use lb_api::{BusySessions, OpenWork, SessionQuery};
 use lb_checks::probe::sessions::SessionAsker;
-use lb_config::{SessionState, find_listeners};
+use lb_config::{QuietTime, SessionState, find_listeners};
+use lb_engine::durations::LONG_SILENCE;
 use lb_engine::sessions::{CloseRule, Silence};
 use lb_kernel::flows::{Connection, ConnectionFilter, ConnectionState};
 
@@ -31,10 +32,11 @@ impl MainLoop {
         };
         let mut work = OpenWork::default();
         let services = agent.config().services.values();
-        let mut addresses = Vec::new();
+        let (mut addresses, mut closes_early) = (Vec::new(), false);
         for service in services.filter(|it| listeners.contains(&it.name.without_address())) {
             work.drain_timeout_ms = service.drain_timeout.as_millis() as u64;
             work.paused |= service.pause.is_some();
+            closes_early |= service.quiet_time != QuietTime::Off;
             addresses.push(service.listen);
         }
         let installed = agent.installed().targets.iter();
@@ -64,6 +66,9 @@ impl MainLoop {
                 }
             };
             connections.retain(|it| it.state.is_open() || it.state == ConnectionState::Replicated);
+            // The drain ends these connections at once.
+            let is_silent = |it: &Connection| Duration::from_millis(it.idle_ms) >= LONG_SILENCE;
+            connections.retain(|it| !(closes_early && it.has_server_fin && is_silent(it)));
             for (id, target) in targets {
                 let own = Vec::from_iter(connections.extract_if(.., |it| it.target == id));
                 if !own.is_empty() {
