@@ -136,7 +136,7 @@ fn a_drain_does_not_wait_for_a_silent_client_of_a_closed_connection(path: DataPa
         send(&upload.client, &upload.server);
         thread::sleep(Duration::from_millis(500));
     }
-    service.drain(&["--wait"]);
+    service.drain(&["--wait", "--deadline", "30s"]);
     assert!(start.elapsed() < SOON);
     let mut answer = [0; 6];
     (&unread.client).read_exact(&mut answer).unwrap();
@@ -154,7 +154,7 @@ fn a_pause_does_not_take_a_closed_connection_for_work(path: DataPath) {
         "--drain",
         "--wait",
         "--timeout",
-        "2m",
+        "1m",
     ];
     service.site.lb_output(&pause);
     assert!(start.elapsed() < SOON);

@@ -27,6 +27,9 @@ const SERVERS: usize = 2;
 const ECHO_PORT: u16 = 9000;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+/// Makes an echo server close the connection.
+const QUIT: u8 = b'q';
+
 /// An echo server that polls all its connections in a single thread.
 struct EchoServer {
     is_stopped: Arc<AtomicBool>,
@@ -50,6 +53,7 @@ impl EchoServer {
                     let mut bytes = [0; 64];
                     match stream.read(&mut bytes) {
                         Ok(0) => false,
+                        Ok(_) if bytes[0] == QUIT => false,
                         Ok(count) => stream.write_all(&bytes[..count]).is_ok(),
                         Err(error) => error.kind() == ErrorKind::WouldBlock,
                     }
@@ -351,6 +355,23 @@ fn a_drain_closes_quiet_connections_on_both_balancers() {
     pair.fail(0);
     connections.send();
     assert_eq!(connections.count_answers(), (COUNT - to_n1, to_n1));
+}
+
+#[test]
+fn a_drain_ends_connections_that_the_server_has_closed_on_both_balancers() {
+    privileged!();
+    const COUNT: usize = 20;
+    let mut pair = ReplicatingPair::start(Hook::Native, Family::V4, "nat");
+    let mut connections = pair.open(COUNT);
+    pair.wait_until_replicated(0, COUNT);
+    for stream in &mut connections.streams {
+        stream.write_all(&[QUIT]).unwrap();
+    }
+    assert_eq!(connections.count_answers(), (0, COUNT));
+    let begun = Instant::now();
+    let drain = ["drain", "kv/n1", "--wait", "--deadline", "30s"];
+    pair.balancers[0].lb(&drain).unwrap();
+    assert!(begun.elapsed() < Duration::from_secs(25));
 }
 
 #[test]

@@ -90,13 +90,19 @@ impl FlowTimeouts {
         self.idle.get(&service).unwrap_or(&IdlePolicy::REMOVED)
     }
 
-    /// Returns the timeout that a drain gives an open connection. Another balancer reports its connections
-    /// too rarely for such a timeout, and ends them itself.
-    fn timeout_in_drain<A: Address>(&self, flow: &Flow<A>) -> Option<Duration> {
-        let applies = flow.progress().contains(Progress::SERVER_FIN)
-            && !flow.progress().is_closed()
-            && ReplicaMark::of(flow).is_none();
-        applies.then(|| self.after_server_fin.get(&flow.target()).copied())?
+    /// Like [`Self::timeout`], but a drain shortens the timeout of a connection that only the server has
+    /// closed.
+    fn timeout_of<A: Address>(&self, policy: &IdlePolicy, flow: &Flow<A>) -> (Duration, OnIdle) {
+        let progress = flow.progress();
+        let (timeout, on_idle) = self.timeout(policy, progress);
+        let in_drain = (progress.contains(Progress::SERVER_FIN) && !progress.is_closed())
+            .then(|| self.after_server_fin.get(&flow.target()));
+        match in_drain.flatten() {
+            None => (timeout, on_idle),
+            // The other balancer reports too rarely to show that the client still sends.
+            Some(&time) if ReplicaMark::of(flow).is_some() => (time.min(timeout), OnIdle::Remove),
+            Some(&time) => (time.min(timeout), on_idle),
+        }
     }
 
     /// Returns how long a connection may stay without a segment, and what happens when it expires.
@@ -220,9 +226,7 @@ fn sweep_family<A: Family>(
             {
                 (policy.min_timeout, policy.action)
             } else if !is_expired {
-                let (timeout, on_idle) = timeouts.timeout(policy, flow.progress());
-                let in_drain = timeouts.timeout_in_drain(flow);
-                (in_drain.map_or(timeout, |it| it.min(timeout)), on_idle)
+                timeouts.timeout_of(policy, flow)
             } else if is_confirmed(flow, target) {
                 (Duration::ZERO, OnIdle::Remove)
             } else {
