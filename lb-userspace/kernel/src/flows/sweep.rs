@@ -43,6 +43,8 @@ pub struct FlowTimeouts {
     pub closed: Timeouts,
     /// The rules for the open connections of each service.
     pub idle: BTreeMap<ServiceId, IdlePolicy>,
+    /// For each draining target, the timeout of a connection that only the server has closed.
+    pub after_server_fin: BTreeMap<TargetId, Duration>,
 }
 
 /// When the open connections of a service expire.
@@ -88,12 +90,27 @@ impl FlowTimeouts {
         self.idle.get(&service).unwrap_or(&IdlePolicy::REMOVED)
     }
 
+    /// Like [`Self::timeout`], but a drain shortens the timeout of a connection that only the server has
+    /// closed.
+    fn timeout_of<A: Address>(&self, policy: &IdlePolicy, flow: &Flow<A>) -> (Duration, OnIdle) {
+        let progress = flow.progress();
+        let (timeout, on_idle) = self.timeout(policy, progress);
+        let in_drain = (progress.contains(Progress::SERVER_FIN) && !progress.is_closed())
+            .then(|| self.after_server_fin.get(&flow.target()));
+        match in_drain.flatten() {
+            None => (timeout, on_idle),
+            // The other balancer reports too rarely to show that the client still sends.
+            Some(&time) if ReplicaMark::of(flow).is_some() => (time.min(timeout), OnIdle::Remove),
+            Some(&time) => (time.min(timeout), on_idle),
+        }
+    }
+
     /// Returns how long a connection may stay without a segment, and what happens when it expires.
     fn timeout(&self, policy: &IdlePolicy, progress: Progress) -> (Duration, OnIdle) {
         let (idle, on_idle) = (policy.timeout, policy.action);
         let closed = match CloseKind::of(progress) {
-            // The server has ended the session. It would count as open, and delay each drain, for as
-            // long as a pool keeps its socket or a client is gone.
+            // The server has ended the session. It would count as open for as long as a pool keeps its
+            // socket or a client is gone.
             None if progress.contains(Progress::SERVER_FIN) => {
                 return (policy.min_timeout.min(idle), on_idle);
             }
@@ -209,7 +226,7 @@ fn sweep_family<A: Family>(
             {
                 (policy.min_timeout, policy.action)
             } else if !is_expired {
-                timeouts.timeout(policy, flow.progress())
+                timeouts.timeout_of(policy, flow)
             } else if is_confirmed(flow, target) {
                 (Duration::ZERO, OnIdle::Remove)
             } else {
