@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -150,7 +151,11 @@ impl Connection<'_> {
         let deadline = session.started.get() + session.settings.borrow().queue_timeout;
         loop {
             let is_counted = std::mem::replace(&mut self.is_counted, true);
-            match shared.balancer.admit(&session.addresses.get(), is_counted) {
+            let admitted = shared.balancer.admit(&session.addresses.get(), is_counted);
+            if matches!(&admitted, Err(refusal) if refusal.reason.can_wait()) {
+                session.settings.borrow().state.needs_room.notify_one();
+            }
+            match admitted {
                 Ok(place) => return Ok(place),
                 // A reload can also make room.
                 Err(refusal) if refusal.can_wait && Instant::now() < deadline => {
@@ -208,10 +213,16 @@ impl Connection<'_> {
             ),
         };
         let mut expiry = pin!(sleep_until(deadline.into()));
+        let state = Arc::clone(&self.session.settings.borrow().state);
+        let mut needs_room = pin!(state.needs_room.notified());
+        let is_idle = self.head_since.is_none();
         // Bytes that trickle in must not postpone the deadline.
         let is_readable = Instant::now() < deadline
             && poll_fn(|context| match self.stream.poll_read_ready(context) {
                 Poll::Ready(_) => Poll::Ready(true),
+                Poll::Pending if is_idle && needs_room.as_mut().poll(context).is_ready() => {
+                    Poll::Ready(false)
+                }
                 Poll::Pending => expiry.as_mut().poll(context).map(|()| false),
             })
             .await;

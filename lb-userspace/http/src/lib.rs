@@ -243,6 +243,13 @@ impl HttpProxy {
         stopping.into_iter().flatten().collect()
     }
 
+    /// Closes an idle connection of the service at `listen`, so that the next client finds room.
+    pub fn make_room(&self, listen: SocketAddr) {
+        if let Some(settings) = self.services.lock().get(listen) {
+            settings.state.needs_room.notify_one();
+        }
+    }
+
     /// Returns true if the service at `listen` is in this mode.
     pub fn has_service(&self, listen: SocketAddr) -> bool {
         self.is_started() && self.services.lock().get(listen).is_some()

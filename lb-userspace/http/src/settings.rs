@@ -9,6 +9,7 @@ use lb_api::RequestCounts;
 use lb_common::wire::proxy_header::Version;
 use lb_config::{Config, Mode, Pool, Route, Service, ServiceName};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::RequestCounters;
 use crate::classify::Paths;
@@ -45,6 +46,9 @@ pub(crate) struct State {
     pub(crate) budget: Budget,
     /// The last client that has begun a TLS handshake.
     pub(crate) tls_client: Mutex<Option<(IpAddr, Instant)>>,
+    /// Closes the connection that has been parked for the longest time. Servers close idle connections
+    /// after seconds, so limits that suit them leave no room for clients that stay for `idle_timeout`.
+    pub(crate) needs_room: Notify,
 }
 
 impl Services {

@@ -136,6 +136,7 @@ pub(super) fn for_http(
             return Ok(None);
         };
         if shared.connection_count() >= shared.connections_max {
+            shared.http.make_room(client.request.listen);
             client.reject(&shared);
         } else if shared.is_http(&client) {
             return Ok(Some(shared.to_http(client, Vec::new())));

@@ -32,9 +32,15 @@ fn rules_and_limits_for_clients_apply_to_connections() {
     ));
     let first = connect(agent.address());
     servers_of(&servers, &first, &[GET; 5]);
+    send(&first, GET);
+    let (_, server, _) = receive(&servers);
     let second = ask(&agent, PUT);
-    servers_of(&servers, &first, &[GET]);
-    drop(first);
+    std::thread::sleep(Duration::from_millis(1200));
+    assert!(servers[0].try_accept().is_none());
+    send(&server, OK);
+    expect_status(&first, 200);
+    // Only an idle client has to make room.
+    expect_end(&first);
     assert_eq!(receive(&servers).2, PUT);
     drop(second);
     agent.configure(
