@@ -23,7 +23,6 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space,
 use super::environment;
 use super::process::{self, Process};
 use super::sysctls::{self, ReversePathFilter};
-use crate::wait::wait_uninterrupted;
 
 /// Directory of named network namespaces, as in iproute2.
 pub const DIRECTORY: &str = "/run/netns";
@@ -153,13 +152,7 @@ impl Namespace {
     pub fn kill_all(&self) -> Result<()> {
         crate::server_exits::ignore(&self.name);
         let namespaces = [identity(self.path())?];
-        let result = wait_uninterrupted(KILL_TIMEOUT, || {
-            let mut found = false;
-            for pid in process::other_processes() {
-                found |= process::kill_if(pid, || is_inside(pid, &namespaces));
-            }
-            (!found).then_some(())
-        });
+        let result = process::kill_matching(KILL_TIMEOUT, |pid| is_inside(pid, &namespaces));
         result.with_context(|| format!("processes in {} could not be killed", self.name))
     }
 

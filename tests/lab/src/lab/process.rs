@@ -177,19 +177,25 @@ pub(super) fn has_variable(pid: Pid, variable: &str, value: &str) -> bool {
 /// # Errors
 /// A process does not exit.
 pub fn kill_all_with(variable: &str, value: &str) -> Result<()> {
+    kill_matching(EXIT_TIMEOUT, |pid| has_variable(pid, variable, value))
+        .with_context(|| format!("processes with {variable}={value} do not exit"))
+}
+
+/// Kills all processes for which `matches` is true, and waits until they have closed their files.
+/// Returns `None` if that takes longer than `time_limit`.
+pub(super) fn kill_matching(time_limit: Duration, matches: impl Fn(Pid) -> bool) -> Option<()> {
     let mut killed = Vec::new();
-    let all_exited = wait_uninterrupted(EXIT_TIMEOUT, || {
+    wait_uninterrupted(time_limit, || {
         for pid in other_processes() {
             // Open the pidfd first: see `kill_if`.
             let process = pidfd_open(pid, PidfdFlags::empty()).ok();
-            killed.extend(process.filter(|_| kill_if(pid, || has_variable(pid, variable, value))));
+            killed.extend(process.filter(|_| kill_if(pid, || matches(pid))));
         }
-        // The environment of a process disappears before its files are closed. Until then, the
-        // process still holds the lock of its lab.
+        // The environment and the namespaces of a process disappear before its files are closed. Until
+        // then, the process still holds its ports, or the lock of its lab.
         killed.retain(|process| !has_exited(process));
         killed.is_empty().then_some(())
-    });
-    all_exited.with_context(|| format!("processes with {variable}={value} do not exit"))
+    })
 }
 
 /// Returns true if the process has exited and closed its files.
