@@ -17,6 +17,7 @@ mod event_loop;
 mod handover;
 mod idle;
 mod log;
+mod loopback;
 mod machine;
 mod orders;
 mod policy;
@@ -51,6 +52,7 @@ use lb_kernel::flows::{Connection, ConnectionFilter};
 use lb_kernel::quiet::QuietOrders;
 use lb_kernel::sockets::ProxyHook;
 pub use log::{LogBuffer, LogEntry, LoggedRequest};
+use loopback::LoopbackTest;
 use parking_lot::Mutex;
 pub use policy::Policy;
 use requests::{Lender, SharedLender};
@@ -147,6 +149,8 @@ pub struct Proxy {
     /// For the listeners of the kernel's services. `None` if these services have no listeners.
     filter: Option<ListenerFilter>,
     local_listeners: Listeners,
+    /// A test for each of the local listeners.
+    loopback_tests: BTreeMap<SocketAddr, LoopbackTest>,
     /// The services that have no listener, and why.
     missing: BTreeMap<SocketAddr, String>,
     /// The connections of the previous agent, until the first plan is applied.
@@ -169,7 +173,11 @@ impl Proxy {
         let local_listeners = hook
             .as_ref()
             .filter(|hook| hook.steers())
-            .map(|hook| listen_for_local_clients(hook, &inherited_local));
+            .map(|hook| listen_for_local_clients(hook, &inherited_local))
+            .unwrap_or_default();
+        let loopback_tests = (local_listeners.keys())
+            .map(|&listener| (listener, LoopbackTest::start(listener)))
+            .collect();
         let policy = Arc::new(Policy::new(installed, hook));
         let listeners = std::mem::take(&mut inheritance.listeners);
         let inherited = inheritance.adopt(&policy);
@@ -211,7 +219,8 @@ impl Proxy {
             shared,
             listeners,
             filter,
-            local_listeners: local_listeners.unwrap_or_default(),
+            local_listeners,
+            loopback_tests,
             missing: BTreeMap::new(),
             inherited,
         };
@@ -400,6 +409,9 @@ impl Proxy {
         if !self.missing.is_empty() {
             self.listen(config);
         }
+        self.loopback_tests
+            .values_mut()
+            .for_each(LoopbackTest::poll);
         self.update_host(config);
     }
 
@@ -415,8 +427,20 @@ impl Proxy {
         tables.host_addresses.extend(found);
         let addresses = tables.host_addresses.clone();
         drop(tables);
-        let listeners = self.local_listeners.keys().copied();
-        self.announce(&addresses, &listeners.collect::<Vec<_>>());
+        self.announce(&addresses, &self.reachable_local_listeners());
+    }
+
+    /// Returns the listeners to which the hook may send clients. Without one, it treats them as
+    /// while no agent runs.
+    fn reachable_local_listeners(&self) -> Vec<SocketAddr> {
+        let tests = self.loopback_tests.iter();
+        let passed = tests.filter(|(_, test)| test.has_passed());
+        passed.map(|(&listener, _)| listener).collect()
+    }
+
+    /// Returns a message for each address family in which local clients cannot reach the proxy.
+    pub fn local_concerns(&self, config: &Config) -> impl Iterator<Item = Concern> {
+        (self.loopback_tests.values()).filter_map(|test| test.concern(config))
     }
 
     fn announce(&self, addresses: &[IpAddr], listeners: &[SocketAddr]) {
@@ -482,6 +506,7 @@ impl Proxy {
     pub fn stop(self, keep: bool) {
         let policy = &self.shared.policy;
         let addresses = policy.tables().host_addresses.clone();
+        let mut local = self.reachable_local_listeners();
         let keep = keep && descriptor_store::is_available();
         if !keep {
             self.announce(&addresses, &[]);
@@ -503,7 +528,6 @@ impl Proxy {
         if !keep || (count == 0 && !has_listeners) {
             return;
         }
-        let mut local: Vec<SocketAddr> = self.local_listeners.keys().copied().collect();
         match handover::save(policy, &self.listeners, &self.local_listeners, connections) {
             Ok(()) => info!(
                 connections = count,

@@ -1,6 +1,6 @@
 //! Tests `local_clients = "proxy"`: local clients connect to the proxy, which can try another server.
 
-use lb_tests::lab::ThreadCgroup;
+use lb_tests::lab::{ThreadCgroup, firewall};
 
 use super::waiting::{expect_answer, send_request};
 use super::*;
@@ -51,4 +51,35 @@ fn only_this_service_uses_the_proxy_and_only_while_an_agent_runs() {
     }
     let request = || site.lab.balancer().enter(|| request_node_id(WRITE));
     assert!(wait_until(WAIT_TIMEOUT, || request() == Ok(1)));
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn clients_connect_directly_while_the_firewall_blocks_the_proxy() {
+        privileged!(LocalClients);
+        let note = "firewall blocks connections to 127.0.0.1";
+        let mut site = site_as_service(Family::V4, THROUGH_PROXY);
+        let host = site.lab.balancer().clone();
+        let rules = "table inet ban { chain input { type filter hook input priority -1; \
+                 iif lo tcp flags syn drop; }; }";
+        firewall::load(&host, rules).unwrap();
+        let has_note = |site: &Site| site.lb_output(&["status"]).contains(note);
+        assert!(wait_until(WAIT_TIMEOUT, || has_note(&site)));
+        expect_answer(&mut send_request(&host, WRITE), 1);
+
+        // After an upgrade, the first client must not time out, either.
+        site.balancer.kill().unwrap();
+        site.balancer.start_process().unwrap();
+        site.wait_for_writer(Some(1));
+        expect_answer(&mut send_request(&host, WRITE), 1);
+        assert!(wait_until(WAIT_TIMEOUT, || has_note(&site)));
+
+        firewall::load(&host, "delete table inet ban").unwrap();
+        assert!(wait_until(WAIT_TIMEOUT, || !has_note(&site)));
+        let mut client = send_request(&host, WRITE);
+        expect_answer(&mut client, 1);
+        site.wait_for_proxied(1);
+    }
 }

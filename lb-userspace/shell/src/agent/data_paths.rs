@@ -456,11 +456,12 @@ impl DataPaths {
     }
 
     /// Returns other messages about this host.
-    pub(super) fn concerns(&self) -> Vec<Concern> {
+    pub(super) fn concerns(&self, config: &Config) -> Vec<Concern> {
         let concerns =
             |kernel: &KernelPath| kernel.concerns(&self.nics.borrow(), self.reader.proxy.detours());
         let mut concerns = self.kernel.as_ref().map(concerns).unwrap_or_default();
         concerns.extend(self.abandoned.concerns());
+        concerns.extend(self.proxy.local_concerns(config));
         concerns
     }
 

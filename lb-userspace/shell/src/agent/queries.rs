@@ -163,7 +163,7 @@ impl MainLoop {
 
     /// Returns the messages about this host.
     pub(super) fn host_concerns(&self) -> Vec<Concern> {
-        let mut concerns = self.paths.concerns();
+        let mut concerns = self.paths.concerns(self.engine.config());
         if let Some(kernel) = &self.paths.kernel {
             concerns.extend(kernel.container_concerns(self.engine.config()));
         }
