@@ -23,8 +23,8 @@ use crate::source::{BodyError, Source};
 use crate::worker::Stage;
 use crate::{FINISH_TIME, forward, grpc};
 
-/// The most time that a call whose answer has begun gets after the GOAWAY of an agent that stops. That is
-/// enough for one message, and a watch would use up any time.
+/// The most time that a call gets after the GOAWAY of an agent that stops, once a message of its answer has
+/// begun. A unary call is then about to end, and a watch would use up any time.
 const LAST_MESSAGE_TIME: Duration = Duration::from_millis(500);
 
 /// The client has reset the stream before its answer began, or its connection has ended.
@@ -59,16 +59,16 @@ pub(super) async fn serve(
     let mut upload = answer.upload.take().map(|it| *it);
     let mut download = Pipe::new(answer, stream.map_err(|_| Cancelled)?);
     let mut is_downloading = has_body;
-    let mut time_limit = TimeLimit::new(if is_call {
-        LAST_MESSAGE_TIME
-    } else {
-        FINISH_TIME
-    });
+    // A server can send the head long before the result.
+    let mut awaits_message = is_call;
     let result = poll_fn(|context| {
         // Each direction goes on while the other one is stalled, or has ended.
         drive_upload(&mut upload, session, context);
         if is_downloading {
             let progress = download.poll(context);
+            if download.sent > 0 && std::mem::take(&mut awaits_message) {
+                time_limit = TimeLimit::new(LAST_MESSAGE_TIME);
+            }
             session.with_lease(|lease| lease.count_bytes([0, std::mem::take(&mut download.sent)]));
             is_downloading = progress?.is_pending();
             if download.is_stalled() {

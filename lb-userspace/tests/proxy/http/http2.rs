@@ -577,7 +577,11 @@ fn at_the_end_of_the_agent_calls_finish_and_streams_end() {
         sleep(Duration::from_secs(3)).await;
         let late_watch = client.call(READ);
         let mut late = nodes.next().await;
-        let _late_events = late.begin();
+        let mut late_events = late.begin();
+        late_events.send_data("created".into(), false).unwrap();
+        let slow_call = client.call(READ);
+        let mut slow = nodes.next().await;
+        let mut slow_answer = slow.begin();
         // The last of these calls is open when the GOAWAY arrives.
         while client.sender.clone().ready().await.is_ok() {
             let request = Request::post("http://kv/").body(()).unwrap();
@@ -592,6 +596,12 @@ fn at_the_end_of_the_agent_calls_finish_and_streams_end() {
             assert_eq!(status(response).await, "0");
         }
         assert!(signalled.elapsed() >= Duration::from_secs(5));
+        // An early head does not make a call a stream.
+        sleep(Duration::from_secs(1)).await;
+        slow_answer.send_data("answer".into(), false).unwrap();
+        let trailers = headers(&[("grpc-status", "0")]);
+        slow_answer.send_trailers(trailers).unwrap();
+        assert_eq!(status(slow_call).await, "0");
         for stream in [watch, late_watch] {
             assert!(status(stream).await.starts_with("14 lb: lb is stopping"));
         }
