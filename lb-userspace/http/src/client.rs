@@ -129,6 +129,7 @@ impl Connection<'_> {
             reader: self.stream.split().0,
             session: self.session,
             is_new: false,
+            speaks_http1: false,
         };
         let end = http2::serve(self.session, io).await;
         self.session.is_multiplexed.set(false);
@@ -239,6 +240,7 @@ impl Connection<'_> {
             reader,
             session,
             is_new: true,
+            speaks_http1: true,
         };
         let service = service_fn(|request: http::Request<_>| {
             forward::serve(session, request.map(Source::Http1))

@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::ReadHalf;
 
 use crate::session::Session;
+use crate::target;
 
 /// The most that hyper reads ahead from a socket, or holds for it.
 pub(crate) const BUFFER_MAX: usize = 128 << 10;
@@ -30,6 +31,15 @@ pub(crate) struct ClientIo<'a> {
     pub(crate) session: &'a Session,
     /// True until a byte was read.
     pub(crate) is_new: bool,
+    pub(crate) speaks_http1: bool,
+}
+
+impl ClientIo<'_> {
+    fn read_pending(&mut self, buffer: &mut ReadBuf<'_>) {
+        let length = self.pending.len().min(buffer.remaining());
+        buffer.put_slice(&self.pending[..length]);
+        self.pending.advance(length);
+    }
 }
 
 /// Sets whether closing the socket sends a RST instead of a FIN.
@@ -79,9 +89,16 @@ impl AsyncRead for ClientIo<'_> {
         if self.pending.is_empty() {
             ready!(Pin::new(&mut self.reader).poll_read(context, buffer))?;
         } else {
-            let length = self.pending.len().min(buffer.remaining());
-            buffer.put_slice(&self.pending[..length]);
-            self.pending.advance(length);
+            self.read_pending(buffer);
+        }
+        // Between requests, hyper only reads for a head, so this changes no body.
+        if self.speaks_http1
+            && self.session.is_between_requests()
+            && let Some(encoded) = target::encode_refused(&buffer.filled()[before..])
+        {
+            self.pending = [&encoded[..], &self.pending].concat().into();
+            buffer.set_filled(before);
+            self.read_pending(buffer);
         }
         if std::mem::take(&mut self.is_new) && buffer.filled().get(before) == Some(&TLS_HANDSHAKE) {
             self.session.note_tls();

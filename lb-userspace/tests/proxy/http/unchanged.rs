@@ -27,6 +27,33 @@ fn headers_and_trailers_pass_but_not_those_of_the_connection() {
 }
 
 #[test]
+fn a_target_is_only_encoded_if_hyper_would_refuse_it() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    let client = connect(agent.address());
+    let body = "GET /<a> HTTP/1.1\r\n";
+    for (sent, received) in [
+        (r#"/q?q=up{job="x"}"#, "/q?q=up{job=%22x%22}"),
+        ("/q?a<5&b>%35", "/q?a%3C5&b%3E%35"),
+        ("/a`b", "/a%60b"),
+        (r#"/"ä"?`"#, r#"/"ä"?`"#),
+    ] {
+        let head = |target| {
+            let length = body.len();
+            format!(
+                "PUT {target} HTTP/1.1\r\nhost: a\r\netag: \"<\"\r\ncontent-length: {length}\r\n\r\n"
+            )
+        };
+        send(&client, &head(sent));
+        let server = servers[0].accept();
+        expect_text(&server, &head(received));
+        send(&client, body);
+        expect_text(&server, body);
+        send(&server, OK);
+        expect_status(&client, 200);
+    }
+}
+
+#[test]
 fn a_connection_to_a_server_carries_further_reads() {
     let (servers, agent) = cluster::<1>(TO_LEADER);
     let head = GET.replace("GET", "HEAD");
