@@ -57,6 +57,22 @@ mod variants {
     use super::*;
 
     #[test]
+    fn a_service_of_the_proxy_is_not_ready_without_its_address() {
+        privileged!(LocalClients);
+        let site = site_as_service(Family::V4, "mode = \"http\"");
+        let problem = format!("does not have the address {}", WRITE.ip());
+        let error = site.balancer.lb(&["ready"]).unwrap_err().to_string();
+        assert!(error.contains(&problem), "{error}");
+        let host = site.lab.balancer();
+        ip(host, &format!("address add {}/32 dev lo", WRITE.ip()));
+        assert!(wait_until(WAIT_TIMEOUT, || site
+            .balancer
+            .lb(&["ready"])
+            .is_ok()));
+        expect_answer(&mut send_request(host, WRITE), 1);
+    }
+
+    #[test]
     fn clients_connect_directly_while_the_firewall_blocks_the_proxy() {
         privileged!(LocalClients);
         let note = "firewall blocks connections to 127.0.0.1";

@@ -343,7 +343,8 @@ impl Config {
 
     /// Returns true if only processes on this host are balanced. These can reach loopback
     /// addresses.
-    pub(crate) fn serves_only_local_clients(&self) -> bool {
+    #[must_use]
+    pub fn serves_only_local_clients(&self) -> bool {
         self.interfaces.is_empty() && !self.needs_default_interfaces()
     }
 

@@ -424,8 +424,12 @@ impl DataPaths {
     pub(super) fn problems(&self, config: &Config) -> Vec<String> {
         let mut problems = match &self.vips {
             Some(vips) => vips.problems(),
-            None => self.missing_vips(config),
+            None => self.missing_vips(config, |_| true),
         };
+        // The hook in `connect()` does not steer these services, so they need their address.
+        if self.vips.is_some() && config.serves_only_local_clients() {
+            problems.extend(self.missing_vips(config, |service| service.mode.is_proxy()));
+        }
         problems.extend(self.proxy.problems());
         problems
     }
@@ -436,11 +440,11 @@ impl DataPaths {
     }
 
     /// Returns a problem for each VIP that the host lacks and the agent may not add.
-    fn missing_vips(&self, config: &Config) -> Vec<String> {
+    fn missing_vips(&self, config: &Config, needs_address: fn(&Service) -> bool) -> Vec<String> {
         let services = config
             .services
             .values()
-            .filter(|_| config.vips == Vips::Managed);
+            .filter(|service| config.vips == Vips::Managed && needs_address(service));
         let vips: BTreeSet<_> = services.filter_map(Service::vip).collect();
         let nics = self.nics.borrow();
         let missing = vips
