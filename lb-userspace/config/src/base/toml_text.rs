@@ -50,6 +50,14 @@ impl Writer {
         writer.finish()
     }
 
+    /// Returns the text of a whole file. Unlike [`Self::format`], this makes no copy of the table.
+    pub(crate) fn format_file(mut file: Table) -> String {
+        remove_empty(&mut file);
+        let mut writer = Self::default();
+        writer.table(&[], file);
+        writer.finish()
+    }
+
     /// Returns the text.
     pub fn finish(self) -> String {
         self.0
@@ -73,13 +81,16 @@ impl Writer {
 
     /// Starts the section `[path]`.
     pub fn heading(&mut self, path: &[&str]) -> &mut Self {
-        self.0 += &format!("[{}]\n", format_path(path));
+        self.0.push('[');
+        write_path(&mut self.0, path);
+        self.0.push_str("]\n");
         self
     }
 
     /// Adds a line for the key at `path`, which is relative to the current section.
     pub fn key(&mut self, path: &[&str], value: impl Into<Value>) -> &mut Self {
-        self.0 += &format!("{} = {}\n", format_path(path), format_value(&value.into()));
+        write_key(&mut self.0, path, &value.into());
+        self.0.push('\n');
         self
     }
 
@@ -132,51 +143,66 @@ impl Writer {
     }
 }
 
-fn format_path(path: &[&str]) -> String {
-    Vec::from_iter(path.iter().copied().map(quote_key)).join(".")
+// Writing to a string cannot fail, so these functions ignore the results.
+
+fn write_path(out: &mut String, path: &[&str]) {
+    write_joined(out, ".", path, |out, key| {
+        let _ = out.key(TomlKeyBuilder::new(key).as_default());
+    });
 }
 
-fn format_key(key: &str, value: &Value) -> String {
-    format!("{} = {}", quote_key(key), format_value(value))
+fn write_key(out: &mut String, path: &[&str], value: &Value) {
+    write_path(out, path);
+    out.push_str(" = ");
+    write_value(out, value);
 }
 
 /// Returns a value in one line. Lists of tables have a line for each table.
 pub fn format_value(value: &Value) -> String {
+    let mut out = String::new();
+    write_value(&mut out, value);
+    out
+}
+
+fn write_value(out: &mut String, value: &Value) {
     match value {
         Value::String(text) => {
             let text = text.replace(VARIABLE_START, ESCAPED_VARIABLE_START);
-            let mut out = String::new();
-            // Writing to a string cannot fail.
             let _ = out.value(TomlStringBuilder::new(&text).as_basic());
-            out
         }
         Value::Array(values) if values.iter().any(Value::is_table) => {
-            let lines = values
-                .iter()
-                .map(|value| format!("    {},\n", format_value(value)));
-            format!("[\n{}]", lines.collect::<String>())
+            out.push_str("[\n    ");
+            write_joined(out, ",\n    ", values, write_value);
+            out.push_str(",\n]");
         }
         Value::Array(values) => {
-            let values: Vec<String> = values.iter().map(format_value).collect();
-            format!("[{}]", values.join(", "))
+            out.push('[');
+            write_joined(out, ", ", values, write_value);
+            out.push(']');
         }
         Value::Table(table) => {
-            let keys: Vec<String> = table
-                .iter()
-                .map(|(key, value)| format_key(key, value))
-                .collect();
-            format!("{{ {} }}", keys.join(", "))
+            out.push_str("{ ");
+            write_joined(out, ", ", table, |out, (key, value)| {
+                write_key(out, &[key], value);
+            });
+            out.push_str(" }");
         }
-        other => other.to_string(),
+        other => out.push_str(&other.to_string()),
     }
 }
 
-/// Returns a key. Keys with special characters, such as a dot, get quotes.
-fn quote_key(key: &str) -> String {
-    let mut out = String::new();
-    // Writing to a string cannot fail.
-    let _ = out.key(TomlKeyBuilder::new(key).as_default());
-    out
+fn write_joined<T>(
+    out: &mut String,
+    separator: &str,
+    items: impl IntoIterator<Item = T>,
+    write: impl Fn(&mut String, T),
+) {
+    for (index, item) in items.into_iter().enumerate() {
+        if index > 0 {
+            out.push_str(separator);
+        }
+        write(out, item);
+    }
 }
 
 #[cfg(test)]
@@ -186,7 +212,8 @@ mod tests {
     #[test]
     fn written_strings_are_parsed_unchanged() {
         for original in ["a\"b\\c", "é\u{a0}\u{7f}\0\r\n\t", "\\xdd", "'", "\u{85}"] {
-            let line = format_key("a.b", &original.into());
+            let mut line = String::new();
+            write_key(&mut line, &["a.b"], &original.into());
             let table = toml::de::DeTable::parse(&line).unwrap();
             let read = table.get_ref()["a.b"].get_ref().as_str();
             assert_eq!(read, Some(original), "{line}");

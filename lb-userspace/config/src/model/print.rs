@@ -28,7 +28,7 @@ const SENT_DATA: [&str; 4] = ["send", "agent_send", "post", "password"];
 
 impl fmt::Display for Config {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&Writer::format(&[], &self.to_toml_table()))
+        out.write_str(&Writer::format_file(self.to_toml_table()))
     }
 }
 
@@ -38,7 +38,7 @@ impl Config {
     pub(crate) fn to_toml_without_secrets(&self, variables: &Secrets) -> String {
         let mut file = self.to_toml_table();
         hide_secrets(&mut file, variables);
-        Writer::format(&[], &file)
+        Writer::format_file(file)
     }
 
     pub(super) fn to_toml_table(&self) -> Table {
