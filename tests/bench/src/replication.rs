@@ -67,7 +67,7 @@ fn measure(connections: u32, samples: usize) -> Result<Vec<Row>> {
 
     let toml = fs::read_to_string(table.balancer.configuration())?;
     let mut standby = Balancer::on_host(&table.lab, &table.lab.balancers()[1], "standby", &toml)?;
-    standby.set_log_filter("info,lb_userspace::shell::peers=debug");
+    standby.set_log_filter("info,lb_shell::peers=debug");
     standby.start_process()?;
     let expected_count = u64::from(connections);
     table
