@@ -111,7 +111,9 @@ impl FailedStart {
         }
         assert!(!lab.bpffs().join("lb").exists());
         assert!(!lab.run_directory().join("lb.sock").exists());
-        assert!(!nic(lab, "ip", &["link", "show"]).contains("prog/xdp"));
+        // The kernel releases a link a moment after its pin is removed, which can be after the exit.
+        let is_detached = || !nic(lab, "ip", &["link", "show"]).contains("prog/xdp");
+        assert!(wait_until(WAIT_TIMEOUT, is_detached));
         let vip = address::VIP.to_string();
         assert!(!nic(lab, "ip", &["address", "show", "dev"]).contains(&vip));
     }
