@@ -56,6 +56,9 @@ pub struct ChangeResponse {
 pub struct PauseRequest {
     /// Name of the service. All its listeners are paused.
     pub service: ServiceName,
+    /// More services to pause in the same step. If one does not exist, none is paused.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub further_services: Vec<ServiceName>,
     /// The service resumes by itself after this time, 1 s to 24 h.
     #[serde(default = "default_pause_ms")]
     pub timeout_ms: u64,
@@ -84,6 +87,9 @@ const fn default_pause_ms() -> u64 {
 pub struct ResumeRequest {
     /// Name of the service. All its listeners resume.
     pub service: ServiceName,
+    /// More services to resume in the same step. If one does not exist, none resumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub further_services: Vec<ServiceName>,
     /// True to change only this balancer, and not those in `[peers]`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub local: bool,

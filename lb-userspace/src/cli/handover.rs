@@ -24,6 +24,8 @@ const HANDSHAKE_TIME: Duration = Duration::from_millis(500);
 const REPLICATION_TIME: Duration = Duration::from_secs(5);
 /// Time between two requests for the state of the replication.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// So many of the longest names fit into the body of a request to the admin API.
+const SERVICES_PER_REQUEST: usize = 500;
 
 /// The advice if connections would be lost.
 const ACCEPT_LOSS: &str = "to switch anyway, move the VIPs without this command, for example by \
@@ -140,13 +142,14 @@ fn prepare(socket: &Path, status: &Status, timeout: Duration) -> Result<Successo
         successors.warnings.extend(before.lost_pauses(status));
         successors.warnings.extend(proxy_warning(status));
     } else {
-        for service in paused {
+        for (service, further_services) in in_requests(&paused) {
             let request = ResumeRequest {
                 service,
+                further_services,
                 local: true,
             };
             // Ignore an error of this request, so that the original failure is reported. The
-            // service also resumes by itself after the timeout.
+            // services also resume by themselves after the timeout.
             drop(client::post(socket, path::RESUME, &request));
         }
     }
@@ -173,13 +176,13 @@ fn pause_services(
     timeout: Duration,
     paused: &mut Vec<ServiceName>,
 ) -> Result<(), Failure> {
-    for service in &status.services {
-        let is_paused = service.resumes_in_ms.is_some() || paused.contains(&service.name);
-        if is_paused || service.mode.is_proxy() {
-            continue;
-        }
+    let services = status.services.iter();
+    let running = services.filter(|it| it.resumes_in_ms.is_none() && !it.mode.is_proxy());
+    let names: BTreeSet<_> = running.map(|it| it.name.without_address()).collect();
+    for (service, further_services) in in_requests(&Vec::from_iter(names)) {
         let request = PauseRequest {
-            service: service.name.clone(),
+            service,
+            further_services,
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             drain: false,
             drain_ms: None,
@@ -190,6 +193,13 @@ fn pause_services(
         paused.extend(response.services);
     }
     Ok(())
+}
+
+/// Splits `names` into the services of a few requests. The agent applies its whole configuration for
+/// each request, so with one for each service, the first pauses could end before the last has begun.
+fn in_requests(names: &[ServiceName]) -> impl Iterator<Item = (ServiceName, Vec<ServiceName>)> {
+    let chunks = names.chunks(SERVICES_PER_REQUEST);
+    chunks.map(|names| (names[0].clone(), names[1..].to_vec()))
 }
 
 /// Waits until the other balancers have all connections that were open before the call.

@@ -65,6 +65,7 @@ impl Pause {
     fn request(&self) -> PauseRequest {
         PauseRequest {
             service: self.service.clone(),
+            further_services: Vec::new(),
             timeout_ms: u64::try_from(self.timeout.as_millis()).unwrap_or(u64::MAX),
             drain: self.drain,
             drain_ms: None,
@@ -76,6 +77,7 @@ impl Pause {
     fn resume_request(&self) -> ResumeRequest {
         ResumeRequest {
             service: self.service.clone(),
+            further_services: Vec::new(),
             local: self.scope.local,
         }
     }
@@ -146,6 +148,7 @@ pub(super) fn resume(arguments: &Resume, out: &mut dyn Write) -> Result<(), Fail
     } = arguments;
     let request = ResumeRequest {
         service: service.clone(),
+        further_services: Vec::new(),
         local: scope.local,
     };
     let print = |response: &PauseResponse, out: &mut dyn Write| {

@@ -1,6 +1,8 @@
 //! Tests `lb handover`.
 
-use lb_api::{PeerStatus, Status};
+use std::sync::Mutex;
+
+use lb_api::{PauseResponse, PeerStatus, Status};
 use lb_shell::operator::admin::Query;
 use serde_json::{Value, json};
 
@@ -65,6 +67,39 @@ fn a_handover_that_would_lose_connections_changes_nothing() {
     let expected =
         json!({ "handed_over": false, "peer": null, "connections": null, "reason": reason });
     assert_eq!((output.status.code(), printed), (Some(1), expected));
+}
+
+#[test]
+fn a_few_requests_pause_a_thousand_services_and_resume_them_after_a_failure() {
+    /// The number of services in each pause and each resume.
+    static REQUESTS: Mutex<Vec<usize>> = Mutex::new(Vec::new());
+    let agent = Agent::start(|query| {
+        let mut requests = REQUESTS.lock().unwrap();
+        let (first, further, reply) = match query {
+            Query::Status(reply) => {
+                let mut status = with_peer(&[]);
+                status.peers[0].connected = requests.is_empty();
+                status.services = vec![status.services[0].clone(); 1001];
+                for (index, service) in status.services.iter_mut().enumerate() {
+                    service.name = format!("{index:x>63}").as_str().into();
+                }
+                return drop(reply.send(Ok(status)));
+            }
+            Query::Pause(request, reply) => (request.service, request.further_services, reply),
+            Query::Resume(request, reply) => (request.service, request.further_services, reply),
+            other => return answer(other),
+        };
+        let services = [vec![first], further].concat();
+        requests.push(services.len());
+        drop(reply.send(Ok(PauseResponse {
+            services,
+            held: Vec::new(),
+            peers: Vec::new(),
+        })));
+    });
+    let output = agent.lb(&["handover"]);
+    assert!(text(&output.stderr).contains("cannot take over"));
+    assert_eq!(*REQUESTS.lock().unwrap(), [500, 500, 1, 500, 500, 1]);
 }
 
 #[test]

@@ -93,9 +93,6 @@ impl Pauses {
             drain_ms: None,
             handover: None,
         };
-        // Delete the pauses of services that were removed from the configuration file while they
-        // were paused.
-        self.0.retain(|name, _| config.services.contains_key(name));
         let paused = listeners.iter().map(|name| (name.clone(), pause.clone()));
         self.0.extend(paused);
         Ok(listeners)
@@ -184,6 +181,11 @@ impl Pauses {
         self.0.remove(listener).is_some()
     }
 
+    /// Deletes the pauses of services that were removed from `config` while they were paused.
+    pub fn delete_unknown(&mut self, config: &Config) {
+        self.0.retain(|name, _| config.services.contains_key(name));
+    }
+
     /// Sets the pause of each service in `config`.
     pub fn apply_to(&self, config: &mut Config, clock: Clock) {
         for (name, pause) in &self.0 {
@@ -217,7 +219,7 @@ pub fn find_listeners(config: &Config, name: &ServiceName) -> Result<Vec<Service
         };
         index.is_some_and(|index| index.parse::<usize>().is_ok()) && normalized_service == *first
     };
-    let further_listeners = config.services.values().filter(is_listener);
+    let further_listeners = config.services_with_prefix(name).filter(is_listener);
     let further_listeners = further_listeners.map(|service| service.name.clone());
     Ok([name.clone()]
         .into_iter()

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 
+use crate::base::name::ServiceName;
 use crate::model::service::RULES_MAX;
 use crate::model::{AccessRules, Config, LocalClients, Service};
 
@@ -26,6 +27,14 @@ impl Config {
     /// Returns the services without the further listeners of wildcards.
     pub fn configured_services(&self) -> impl Iterator<Item = &Service> + Clone {
         self.services.values().filter(|it| !it.name.has_address())
+    }
+
+    /// Returns the services whose names start with `name`. These include all its listeners.
+    pub fn services_with_prefix(&self, name: &ServiceName) -> impl Iterator<Item = &Service> {
+        let from_name = self.services.range::<ServiceName, _>(name..);
+        from_name
+            .map(|(_, service)| service)
+            .take_while(|service| service.name.as_str().starts_with(name.as_str()))
     }
 
     /// Returns the listeners of each expanded wildcard. The one with the name of the service comes first.

@@ -1,6 +1,8 @@
 //! The requests of operators. A command is applied here first, and is only passed to the other
 //! balancers if it is valid.
 
+use std::collections::BTreeSet;
+use std::iter::once;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -196,6 +198,7 @@ impl Balancer {
     fn pause(&mut self, request: PauseRequest, clock: Clock) -> Result<(), RequestError> {
         let PauseRequest {
             service,
+            further_services,
             timeout_ms,
             drain,
             drain_ms,
@@ -203,12 +206,28 @@ impl Balancer {
             local,
         } = request;
         let (mut layers, timeout) = (self.layers.clone(), Duration::from_millis(timeout_ms));
-        let services = layers
-            .pauses
-            .pause(&layers.file, &service, timeout, drain, clock);
-        let services = services.map_err(RequestError::Invalid)?;
+        layers.pauses.delete_unknown(&layers.file);
+        let length = humantime::format_duration(timeout);
+        let drained = if drain { ", with a drain" } else { "" };
+        let purpose = if handover { ", for a handover" } else { "" };
+        let (mut paused, mut held) = (BTreeSet::new(), BTreeSet::new());
+        let mut on_commit = Vec::new();
+        for service in once(service).chain(further_services) {
+            // It can be a further listener of an earlier service.
+            if paused.contains(&service) {
+                continue;
+            }
+            let listeners = layers
+                .pauses
+                .pause(&layers.file, &service, timeout, drain, clock);
+            let listeners = listeners.map_err(RequestError::Invalid)?;
+            let text = format!("an operator paused {service} for {length}{drained}{purpose}");
+            on_commit.extend(report_pauses(service, &listeners, text));
+            held.extend(self.writes_held_by(&listeners));
+            paused.extend(listeners);
+        }
         let mut commands = Vec::new();
-        for listener in services.clone() {
+        for listener in paused.clone() {
             layers.pauses.limit_drain(&listener, drain_ms);
             match handover {
                 true => layers
@@ -222,44 +241,46 @@ impl Balancer {
                 }),
             }
         }
-        let timeout = humantime::format_duration(timeout);
-        let drained = if drain { ", with a drain" } else { "" };
-        let purpose = if handover { ", for a handover" } else { "" };
-        let text = format!("an operator paused {service} for {timeout}{drained}{purpose}");
-        let held = self.writes_held_by(&services);
+        let held = held.difference(&paused).cloned().collect();
+        let response = pause_response(Vec::from_iter(paused), held);
         self.begin(Transaction {
             layers,
             saving: Saving::Required(StateFile::Pauses),
-            on_commit: report_pauses(service, &services, text),
-            reply: Some(self.reply(pause_response(services, held), commands, local || handover)),
+            on_commit,
+            reply: Some(self.reply(response, commands, local || handover)),
         });
         Ok(())
     }
 
     fn resume(&mut self, request: ResumeRequest) -> Result<(), RequestError> {
-        let ResumeRequest { service, local } = request;
-        let mut layers = self.layers.clone();
-        let services = layers.pauses.resume(&layers.file, &service);
-        let services = services.map_err(RequestError::Invalid)?;
-        if let Some(paused) = self.held_writes().get(&service.without_address()) {
-            return Err(RequestError::Invalid(format!(
-                "{service} has no pause of its own: its writes wait because {paused} is paused; run \
-                 `lb resume {paused}`"
-            )));
+        let ResumeRequest {
+            service,
+            further_services,
+            local,
+        } = request;
+        let (mut layers, held) = (self.layers.clone(), self.held_writes());
+        let (mut resumed, mut commands, mut on_commit) = (Vec::new(), Vec::new(), Vec::new());
+        for service in once(service).chain(further_services) {
+            let changed = layers.pauses.resume(&layers.file, &service);
+            let changed = changed.map_err(RequestError::Invalid)?;
+            if let Some(paused) = held.get(&service.without_address()) {
+                return Err(RequestError::Invalid(format!(
+                    "{service} has no pause of its own: its writes wait because {paused} is paused; \
+                     run `lb resume {paused}`"
+                )));
+            }
+            // A listener that is not paused here may be paused on another balancer.
+            let listeners = Pauses::listeners(&layers.file, &service).into_iter();
+            commands.extend(listeners.map(|listener| Command::Resume { listener }));
+            let text = format!("an operator resumed {service}");
+            on_commit.extend(report_pauses(service, &changed, text));
+            resumed.extend(changed);
         }
-        // A listener that is not paused here may be paused on another balancer.
-        let listeners = Pauses::listeners(&layers.file, &service).into_iter();
-        let commands = listeners.map(|listener| Command::Resume { listener });
-        let text = format!("an operator resumed {service}");
         self.begin(Transaction {
             layers,
             saving: Saving::Undo(StateFile::Pauses),
-            on_commit: report_pauses(service, &services, text),
-            reply: Some(self.reply(
-                pause_response(services, Vec::new()),
-                commands.collect(),
-                local,
-            )),
+            on_commit,
+            reply: Some(self.reply(pause_response(resumed, Vec::new()), commands, local)),
         });
         Ok(())
     }

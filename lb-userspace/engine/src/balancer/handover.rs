@@ -20,7 +20,7 @@ pub(crate) type Departure = Option<(BTreeSet<ServiceName>, Instant)>;
 impl Balancer {
     /// Returns the addresses and ports of a listener. A wildcard has several.
     fn listen_addresses(&self, listener: &ServiceName) -> Vec<SocketAddr> {
-        let services = self.config().services.values();
+        let services = self.config().services_with_prefix(listener);
         let services = services.filter(|service| service.name.without_address() == *listener);
         services.map(|service| service.listen).collect()
     }

@@ -1,6 +1,6 @@
 //! Tests of transactions and of the state files.
 
-use lb_api::{Change, ChangeRequest, ResumeRequest};
+use lb_api::{Change, ChangeRequest, PauseRequest, ResumeRequest};
 
 use super::*;
 use crate::layers::PodReports;
@@ -149,6 +149,47 @@ fn a_start_without_peers_deletes_their_commands() {
     assert_eq!(host.files, Files::new());
 }
 
+#[test]
+fn one_request_pauses_and_resumes_several_services_or_none() {
+    let text = format!(
+        "{SMALLEST_CONFIG}\n[service.t]\nlisten = [\"10.0.0.9:81\", \"10.0.0.9:82\"]\n\
+         pool = \"p\"\nroute = \"any\""
+    );
+    let mut host = Host::start(&text, Files::new());
+    let pause = |further: [&str; 2]| {
+        Request::Pause(PauseRequest {
+            service: "s".into(),
+            further_services: further.map(Into::into).into(),
+            timeout_ms: 20_000,
+            drain: false,
+            drain_ms: None,
+            local: false,
+            handover: true,
+        })
+    };
+    let count_paused = |host: &Host| host.balancer.layers.pauses.handovers().count();
+    assert!(host.request(pause(["t", "unknown"])).is_err());
+    assert_eq!(count_paused(&host), 0);
+
+    host.reports.clear();
+    let Ok(Response::Pause(response)) = host.request(pause(["t", "t.2"])) else {
+        panic!("no pause");
+    };
+    assert_eq!(response.services, ["s", "t", "t.2"].map(Into::into));
+    assert_eq!(count_paused(&host), 3);
+    let reports = host.reports.iter();
+    let events = reports.filter(|report| format!("{report:?}").contains("an operator paused"));
+    assert_eq!(events.count(), 2);
+
+    let resume = Request::Resume(ResumeRequest {
+        service: "s".into(),
+        further_services: response.services[1..].to_vec(),
+        local: true,
+    });
+    assert_eq!(host.request(resume), Ok(Response::Pause(response)));
+    assert_eq!(count_paused(&host), 0);
+}
+
 /// The content of `pauses.json`, in the format of the first release that has `lb pause`.
 const STORED_PAUSES: &str = r#"{
   "s": {
@@ -176,6 +217,7 @@ fn the_next_agent_loads_saved_pauses() {
     assert_eq!(next.balancer.layers.pauses, host.balancer.layers.pauses);
     host.request(Request::Resume(ResumeRequest {
         service: "s".into(),
+        further_services: Vec::new(),
         local: false,
     }))
     .unwrap();

@@ -114,6 +114,7 @@ impl World<'_> {
         let pause = |handover| {
             Request::Pause(PauseRequest {
                 service: "write".into(),
+                further_services: Vec::new(),
                 timeout_ms: step.duration.as_millis() as u64,
                 drain: false,
                 drain_ms: None,
@@ -159,6 +160,7 @@ impl World<'_> {
             BalancerStep::Resume => (
                 Request::Resume(ResumeRequest {
                     service: "write".into(),
+                    further_services: Vec::new(),
                     local,
                 }),
                 String::new(),
