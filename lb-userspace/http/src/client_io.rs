@@ -40,6 +40,35 @@ impl ClientIo<'_> {
         buffer.put_slice(&self.pending[..length]);
         self.pending.advance(length);
     }
+
+    /// Reads bytes of a head. A request line stays in `pending` until it is complete, because only its
+    /// whole target tells whether it must be encoded.
+    fn poll_head(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        while self.pending.is_empty() || target::is_unfinished(&self.pending) {
+            ready!(Pin::new(&mut self.reader).poll_read(context, buffer))?;
+            let read = &buffer.filled()[before..];
+            if read.is_empty() {
+                break;
+            }
+            // The usual request needs no copy.
+            if self.pending.is_empty() && !target::is_unfinished(read) && !target::is_doubtful(read)
+            {
+                return Poll::Ready(Ok(()));
+            }
+            self.pending = [&self.pending[..], read].concat().into();
+            buffer.set_filled(before);
+        }
+        if let Some(encoded) = target::encode_refused(&self.pending) {
+            self.pending = encoded.into();
+        }
+        self.read_pending(buffer);
+        Poll::Ready(Ok(()))
+    }
 }
 
 /// Sets whether closing the socket sends a RST instead of a FIN.
@@ -86,18 +115,12 @@ impl AsyncRead for ClientIo<'_> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        if self.pending.is_empty() {
+        // Between requests, hyper only reads for a head, so this changes no body.
+        if self.speaks_http1 && self.session.is_between_requests() {
+            ready!(self.poll_head(context, buffer))?;
+        } else if self.pending.is_empty() {
             ready!(Pin::new(&mut self.reader).poll_read(context, buffer))?;
         } else {
-            self.read_pending(buffer);
-        }
-        // Between requests, hyper only reads for a head, so this changes no body.
-        if self.speaks_http1
-            && self.session.is_between_requests()
-            && let Some(encoded) = target::encode_refused(&buffer.filled()[before..])
-        {
-            self.pending = [&encoded[..], &self.pending].concat().into();
-            buffer.set_filled(before);
             self.read_pending(buffer);
         }
         if std::mem::take(&mut self.is_new) && buffer.filled().get(before) == Some(&TLS_HANDSHAKE) {

@@ -1,6 +1,7 @@
 //! What passes unchanged, and what reaches no server.
 
 use std::net::Shutdown;
+use std::time::Duration;
 
 use super::*;
 use crate::{exchange, expect_end, expect_reset, expect_text};
@@ -48,6 +49,28 @@ fn a_target_is_only_encoded_if_hyper_would_refuse_it() {
         expect_text(&server, &head(received));
         send(&client, body);
         expect_text(&server, body);
+        send(&server, OK);
+        expect_status(&client, 200);
+    }
+}
+
+#[test]
+fn a_long_target_is_also_encoded_if_it_arrives_in_pieces() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    let client = connect(agent.address());
+    client.set_nodelay(true).unwrap();
+    let padding = "x".repeat(20_000);
+    let head = |quote| {
+        format!("PUT /q?{quote}{padding}{quote} HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n")
+    };
+    let sent = head("\"");
+    // During the long pause, the connection is parked.
+    for (cut, pause_ms) in [(0, 0), (2, 20), (1448, 20), (1448, 2500), (20_012, 20)] {
+        send(&client, &sent[..cut]);
+        std::thread::sleep(Duration::from_millis(pause_ms));
+        send(&client, &sent[cut..]);
+        let server = servers[0].accept();
+        expect_text(&server, &head("%22"));
         send(&server, OK);
         expect_status(&client, 200);
     }
