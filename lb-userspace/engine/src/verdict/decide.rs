@@ -145,7 +145,10 @@ impl Decision<'_> {
             reason,
             Reason::NoClaim | Reason::Waits(_) | Reason::Unreachable(_) | Reason::Uninvited
         );
+        // A replica that lags passes the test of neither role.
+        let is_replica = (facts.present(index)).is_some_and(|it| it.report.runs_as_replica);
         is_open
+            && !is_replica
             && self.has_led(index)
             && self.leader.is_none()
             && facts.servers[index].may_serve

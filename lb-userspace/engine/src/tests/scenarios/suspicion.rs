@@ -88,6 +88,21 @@ fn proof_resets_the_connections_of_a_suspect_leader() {
     }
 }
 
+#[test]
+fn a_leader_without_a_role_only_loses_its_writers_at_once_if_it_runs_as_a_replica() {
+    for runs_as_replica in [false, true] {
+        let config = clusters::config_with(lb_config::Evidence::Lock);
+        let mut test_agent = TestAgent::with_leader(config);
+        let id = test_agent.id(WRITE, 1);
+        let mut event = checked(test_agent.now, 1, NoRole(Some(5)));
+        if let Event::Checked { report, .. } = &mut event {
+            report.role.as_mut().unwrap().runs_as_replica = runs_as_replica;
+        }
+        let actions = test_agent.handle(event);
+        assert_eq!(reset_targets(&actions).contains(&id), runs_as_replica);
+    }
+}
+
 /// Returns an agent whose leader has reported on its watch that it has no role, and has then given
 /// this answer to more than `fall` checks. Also returns the target of this leader.
 fn with_lost_lease() -> (TestAgent, TargetId) {
