@@ -124,14 +124,17 @@ fn check_mtus(hook: Hook, family: Family, what: &str) {
 
     ip(host, &format!("route add {server} dev {BACK_NIC} mtu 1440"));
     wait_for_mss(1440);
-    let to_client = format!("route add {} dev {NIC} mtu 1430", family.client(1));
-    ip(host, &to_client);
+    let to_client = format!("{} dev {NIC}", family.client(1));
+    ip(host, &format!("route add {to_client} mtu 1430"));
     wait_for_mss(1430);
 
     // The ends of an open connection learn the MTU from ICMP errors.
     open.upload_segment().expect(what);
     open.upload().expect(what);
     assert_eq!(path_mtu(client, family.vip()), Some(1440), "{what}");
+    // Linux lowers the MTU of an IPv6 route with that of its link. With the route, the MSS could
+    // shrink before the agent has read the link.
+    ip(host, &format!("route del {to_client}"));
     ip(host, &format!("link set {NIC} mtu 1300"));
     wait_for_mss(1300);
     let before = too_big();
