@@ -1,6 +1,6 @@
 # The system on which the workflows build and test, because xtask installs packages of Debian.
 # The version of Rust is `rust-version` of Cargo.toml.
-FROM docker.io/library/rust:1.95-bookworm
+FROM docker.io/library/rust:1.100-bookworm
 COPY --from=docker.io/mambaorg/micromamba:2 /bin/micromamba /usr/local/bin/micromamba
 # The clone belongs to the runner's user, and the commands run as root.
 RUN rustup component add clippy rustfmt rust-src \

@@ -57,18 +57,18 @@ pub fn tc_follows_xdp() -> bool {
 impl<A: Address> JudgedSyns<A> for Maps {
     #[inline(always)]
     fn judged_syn(&self, key: &FlowKey<A>) -> Option<JudgedSyn> {
-        copy(JUDGED_SYNS.get_ptr(mapped(key)))
+        copy(JUDGED_SYNS.get_ptr(&mapped(key)))
     }
 
     #[inline(always)]
     fn insert_judged_syn(&self, key: &FlowKey<A>, syn: &JudgedSyn) {
         // If this fails, the client retransmits its SYN.
-        let _ = JUDGED_SYNS.insert(mapped(key), syn, u64::from(BPF_ANY));
+        let _ = JUDGED_SYNS.insert(&mapped(key), syn, u64::from(BPF_ANY));
     }
 
     #[inline(always)]
     fn advance_judged_syn(&self, key: &FlowKey<A>, stage: Stage, since: u16) {
-        if let Some(syn) = JUDGED_SYNS.get_ptr_mut(mapped(key)) {
+        if let Some(syn) = JUDGED_SYNS.get_ptr_mut(&mapped(key)) {
             // SAFETY: the entry was found in this run of the program, so its memory is not freed.
             // Each field is changed by one store.
             unsafe {
@@ -82,7 +82,7 @@ impl<A: Address> JudgedSyns<A> for Maps {
 
     #[inline(always)]
     fn set_delayed(&self, key: &FlowKey<A>) {
-        if let Some(syn) = JUDGED_SYNS.get_ptr_mut(mapped(key)) {
+        if let Some(syn) = JUDGED_SYNS.get_ptr_mut(&mapped(key)) {
             // SAFETY: the entry was found in this run of the program, so its memory is not freed.
             unsafe { (&raw mut (*syn).detour).write_volatile(Detour::DELAYED) };
         }
@@ -90,7 +90,7 @@ impl<A: Address> JudgedSyns<A> for Maps {
 
     #[inline(always)]
     fn remove_judged_syn(&self, key: &FlowKey<A>) {
-        let _ = JUDGED_SYNS.remove(mapped(key));
+        let _ = JUDGED_SYNS.remove(&mapped(key));
     }
 }
 
@@ -98,7 +98,7 @@ impl<A: Address> JudgedSyns<A> for Maps {
 #[inline(always)]
 fn has_wildcard<A: Address>(key: &FlowKey<A>) -> bool {
     let listener = Listener::new(A::default().mapped(), key.destination_port);
-    FALLBACKS.get_ptr(listener).is_some()
+    FALLBACKS.get_ptr(&listener).is_some()
 }
 
 /// A SYN on its way to a listener.
@@ -111,20 +111,20 @@ impl<A: Address> Arrival for Syn<'_, A> {
     #[inline(always)]
     fn has_fallback(&self) -> bool {
         let listener = Listener::new(self.key.destination.mapped(), self.key.destination_port);
-        FALLBACKS.get_ptr(listener).is_some() || has_wildcard(self.key)
+        FALLBACKS.get_ptr(&listener).is_some() || has_wildcard(self.key)
     }
 
     #[inline(always)]
     fn detour_of_nic(&self) -> Detour {
-        let own = copy(NIC_DETOURS.get_ptr(self.nic));
-        let detour = own.or_else(|| copy(NIC_DETOURS.get_ptr(OTHER_NICS)));
+        let own = copy(NIC_DETOURS.get_ptr(&self.nic));
+        let detour = own.or_else(|| copy(NIC_DETOURS.get_ptr(&OTHER_NICS)));
         detour.map_or(Detour::NONE, Detour)
     }
 
     #[inline(always)]
     fn has_null_route(&self) -> bool {
         let key = Key::new(128, self.key.source.mapped());
-        NULL_ROUTES.get(key).is_some_and(|&is_null| is_null != 0)
+        NULL_ROUTES.get(&key).is_some_and(|&is_null| is_null != 0)
     }
 }
 
@@ -146,7 +146,7 @@ pub fn was_forwarded<A: Address>(key: &FlowKey<A>) -> bool {
 #[inline(always)]
 pub fn report_close<A: Address>(key: &FlowKey<A>) -> bool {
     // If the buffer is full, the host's entry expires by itself.
-    firewall::note_close(&Maps, key) && CLOSED.output::<FlowKey<Ipv6>>(mapped(key), 0).is_ok()
+    firewall::note_close(&Maps, key) && CLOSED.output::<FlowKey<Ipv6>>(&mapped(key), 0).is_ok()
 }
 
 /// The addresses and ports for which the host looks up a listener.
@@ -225,7 +225,7 @@ pub fn is_unserved(lookup: *const bpf_sk_lookup) -> bool {
             && (syn.detour_of_nic() == Detour::NONE || !syn.has_fallback())
     }
     // A starting agent writes this entry last.
-    if NIC_DETOURS.get_ptr(OTHER_NICS).is_none() {
+    if NIC_DETOURS.get_ptr(&OTHER_NICS).is_none() {
         return false;
     }
     let nic = match kernel::setting(&LOOKUP_HAS_NIC) {

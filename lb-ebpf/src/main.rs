@@ -29,6 +29,7 @@ mod socket;
 mod tables;
 mod trace;
 
+use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::sk_action::{SK_DROP, SK_PASS};
 use aya_ebpf::bindings::{BPF_F_INGRESS, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::macros::{
@@ -162,7 +163,7 @@ fn finish_reply(result: Option<PacketResult>, length: usize) -> i32 {
 /// the number of bytes to keep.
 #[socket_filter]
 pub fn lb_listener(context: SkBuffContext) -> i64 {
-    match firewall::is_for_listener(context.skb.skb) {
+    match firewall::is_for_listener(context.as_ptr().cast()) {
         true => i64::from(context.len()),
         false => 0,
     }
@@ -188,7 +189,7 @@ pub fn lb_unserved(context: SkLookupContext) -> u32 {
 /// Reports and drops the host's answer to an accepted SYN if no agent runs, at TC egress.
 #[classifier]
 pub fn lb_closed_port(context: TcContext) -> i32 {
-    match firewall::is_reset_of_closed_port(context.skb.skb) {
+    match firewall::is_reset_of_closed_port(context.as_ptr().cast()) {
         true => TC_ACT_SHOT,
         false => TC_ACT_UNSPEC,
     }

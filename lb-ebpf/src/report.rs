@@ -128,7 +128,7 @@ pub fn send_event<A: Address>(context: &PacketContext<A>) -> Option<()> {
         direction: verdict.direction as u8,
     };
     // If the buffer is full, the event is lost. The counters are still complete.
-    EVENTS.output::<Event>(event, 0).ok()
+    EVENTS.output::<Event>(&event, 0).ok()
 }
 
 /// Returns `None` if the budget for events of this urgency is used up.

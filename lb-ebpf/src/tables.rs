@@ -258,9 +258,11 @@ const FOREIGN_MAC: u64 = u64::MAX;
 
 #[inline(never)]
 fn uncached_own_mac(key: u64) -> u64 {
-    match copy(MACS.get_ptr(key)) {
+    // A reference to the constant would need a further map.
+    let known = MACS_KNOWN;
+    match copy(MACS.get_ptr(&key)) {
         Some(own) => own,
-        None if MACS.get_ptr(MACS_KNOWN).is_some() => FOREIGN_MAC,
+        None if MACS.get_ptr(&known).is_some() => FOREIGN_MAC,
         None => key,
     }
 }
@@ -283,7 +285,7 @@ impl SharedTables for Maps {
 
     #[inline(always)]
     fn is_virtual_mac(&self, mac: Mac) -> bool {
-        MACS.get_ptr(mac.key() | MACS_VIRTUAL).is_some()
+        MACS.get_ptr(&(mac.key() | MACS_VIRTUAL)).is_some()
     }
 
     #[inline(always)]
@@ -308,7 +310,7 @@ impl SharedTables for Maps {
 
     #[inline(always)]
     fn is_peer_mac(&self, mac: Mac) -> bool {
-        PEER_MACS.get_ptr(mac.key()).is_some()
+        PEER_MACS.get_ptr(&mac.key()).is_some()
     }
 
     #[inline(always)]
@@ -320,7 +322,7 @@ impl SharedTables for Maps {
     fn next_peer(&self, ifindex: u32) -> Option<&NextPeer> {
         // SAFETY: the entry was found in this run of the program, so its memory is not freed. It is
         // only replaced as a whole.
-        unsafe { NEXT_PEERS.get(ifindex) }
+        unsafe { NEXT_PEERS.get(&ifindex) }
     }
 
     #[inline(always)]
@@ -472,7 +474,7 @@ impl<A: AddressFamily> Selection<A> for Maps {
     #[inline(always)]
     fn rule(&self, service: ServiceId, address: A) -> Option<Rule> {
         let key = Key::new(Prefix::<A>::HOST_BITS, Prefix::new(service, address));
-        A::MAPS.prefixes.get(key).copied()
+        A::MAPS.prefixes.get(&key).copied()
     }
 
     #[inline(always)]
@@ -491,7 +493,7 @@ impl<A: AddressFamily> Selection<A> for Maps {
         // the other CPU's entry, or nothing.
         let _ = A::MAPS
             .sources
-            .insert(key, new_state, u64::from(BPF_NOEXIST));
+            .insert(key, &new_state, u64::from(BPF_NOEXIST));
         self.find_source(key)
     }
 
@@ -562,7 +564,7 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn is_nat_endpoint(&self, endpoint: &Listener<A>) -> bool {
-        NAT_ENDS.get_ptr(endpoint.mapped()).is_some()
+        NAT_ENDS.get_ptr(&endpoint.mapped()).is_some()
     }
 
     #[inline(always)]
@@ -619,13 +621,13 @@ impl<A: AddressFamily> Tables<A> for Maps {
 
     #[inline(always)]
     fn fragment_ports(&self, key: &FragmentKey<A>) -> Option<[u16; 2]> {
-        copy(FRAGMENTS.get_ptr(key.mapped()))
+        copy(FRAGMENTS.get_ptr(&key.mapped()))
     }
 
     #[inline(always)]
     fn set_fragment_ports(&self, key: &FragmentKey<A>, ports: [u16; 2]) {
         // If there is no room, the other fragments are lost, and TCP retransmits the segment.
-        let _ = FRAGMENTS.insert(key.mapped(), ports, u64::from(BPF_ANY));
+        let _ = FRAGMENTS.insert(&key.mapped(), &ports, u64::from(BPF_ANY));
     }
 
     #[inline(always)]

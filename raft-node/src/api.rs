@@ -31,6 +31,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -136,7 +137,7 @@ impl IntoResponse for ApiError {
 /// Adds the node's id, role and term to every answer.
 async fn add_node_headers(State(node): State<Arc<Node>>, request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
-    let term = node.raft.metrics().borrow().current_term;
+    let term = node.raft.metrics().borrow_watched().current_term;
     let headers: &mut HeaderMap = response.headers_mut();
     headers.insert("x-raft-node", HeaderValue::from(node.id()));
     headers.insert(

@@ -3,9 +3,13 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use openraft::type_config::alias::{
+    EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::kv::{Batch, Outcomes};
+use crate::store::StateMachine;
 
 /// The id of a node, chosen by the operator. Never reuse an id for a node with a different data
 /// directory.
@@ -22,8 +26,9 @@ pub struct Member {
     pub health: SocketAddr,
 }
 
+#[cfg(test)]
 impl Default for Member {
-    /// Required by openraft; no node listens on these addresses.
+    /// Returns addresses on which no node listens.
     fn default() -> Self {
         let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
         Self {
@@ -41,26 +46,24 @@ openraft::declare_raft_types!(
         R = Outcomes,
         NodeId = NodeId,
         Node = Member,
-        Entry = openraft::Entry<KvCluster>,
-        SnapshotData = Bytes,
-        AsyncRuntime = openraft::TokioRuntime,
+        // At most one leader per term, which the load balancer relies on. This type also determines
+        // how votes and log ids are stored.
+        LeaderId = openraft::impls::leader_id_std::LeaderId<u64, NodeId>,
 );
 
 /// A running Raft node of this cluster.
-pub type Raft = openraft::Raft<KvCluster>;
-/// The id of a log entry: term and node of the leader that proposed it, and its index.
-pub type LogId = openraft::LogId<NodeId>;
+pub type Raft = openraft::Raft<KvCluster, StateMachine>;
+/// The id of a log entry: the term of the leader that proposed it, and its index.
+pub type LogId = LogIdOf<KvCluster>;
 /// A vote: term, candidate, and whether a quorum granted it (then it is "committed").
-pub type Vote = openraft::Vote<NodeId>;
+pub type Vote = VoteOf<KvCluster>;
 /// A log entry.
-pub type Entry = openraft::Entry<KvCluster>;
-/// A storage error; openraft stops the node after it.
-pub type StorageError = openraft::StorageError<NodeId>;
+pub type Entry = EntryOf<KvCluster>;
 /// The members of the cluster, and the log entry that set them.
-pub type StoredMembership = openraft::StoredMembership<NodeId, Member>;
+pub type StoredMembership = StoredMembershipOf<KvCluster>;
 /// Metadata of a snapshot: the last log entry and the membership that it includes.
-pub type SnapshotMeta = openraft::SnapshotMeta<NodeId, Member>;
+pub type SnapshotMeta = SnapshotMetaOf<KvCluster>;
 /// A snapshot with its data.
-pub type Snapshot = openraft::Snapshot<KvCluster>;
+pub type Snapshot = SnapshotOf<KvCluster, Bytes>;
 /// openraft's view of the node.
-pub type RaftMetrics = openraft::RaftMetrics<NodeId, Member>;
+pub type RaftMetrics = openraft::RaftMetrics<KvCluster>;

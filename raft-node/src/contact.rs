@@ -1,9 +1,8 @@
 //! Records when a leader last heard from a quorum, and when a replica last heard from its leader.
 //!
-//! openraft's metrics only say how old the last contact was when they were refreshed. After a
-//! process was suspended and resumed, this age is too low. This module stores monotonic timestamps
-//! instead. A leader takes the timestamp before a message is sent, so the computed age is never too
-//! low.
+//! This module stores monotonic timestamps, not ages, which would be too low after a process was
+//! suspended and resumed. A leader takes the timestamp before a message is sent, so the computed age
+//! is never too low.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -23,7 +22,7 @@ pub struct QuorumAcks {
 #[derive(Debug, Default)]
 struct Acks {
     /// The leader's vote that the acknowledgements are for.
-    vote: Vote,
+    vote: Option<Vote>,
     sent_at: BTreeMap<NodeId, Instant>,
 }
 
@@ -32,13 +31,13 @@ impl QuorumAcks {
     /// to a message sent at `sent_at`. Ignores acknowledgements for an older vote.
     pub fn record(&self, vote: Vote, from: NodeId, sent_at: Instant) {
         let mut acks = self.acks.lock();
-        if vote > acks.vote {
+        if Some(vote) > acks.vote {
             *acks = Acks {
-                vote,
+                vote: Some(vote),
                 sent_at: BTreeMap::new(),
             };
         }
-        if vote == acks.vote {
+        if acks.vote == Some(vote) {
             let newest = acks.sent_at.entry(from).or_insert(sent_at);
             *newest = sent_at.max(*newest);
         }
@@ -50,7 +49,7 @@ impl QuorumAcks {
         acks.sent_at
             .get(&from)
             .copied()
-            .filter(|_| acks.vote == vote)
+            .filter(|_| acks.vote == Some(vote))
     }
 
     /// Returns the latest time at which a quorum of `membership` acknowledged this node, `own_id`,
@@ -67,7 +66,7 @@ impl QuorumAcks {
         let acks = self.acks.lock();
         let acked_at = |voter: &NodeId| match *voter == own_id {
             true => Some(now),
-            false if acks.vote == vote => acks.sent_at.get(voter).copied(),
+            false if acks.vote == Some(vote) => acks.sent_at.get(voter).copied(),
             false => None,
         };
         // During a membership change there are two configurations, and each needs a quorum.
@@ -149,7 +148,7 @@ mod tests {
             .flatten()
             .map(|&id| (id, Member::default()))
             .collect();
-        Membership::new(configs, nodes)
+        Membership::new(configs, nodes).unwrap()
     }
 
     fn vote(term: u64) -> Vote {

@@ -1,14 +1,13 @@
 //! Decides whether and when a node starts an election (ADR 0028).
 //!
-//! *Whether*: this module implements pre-vote, which openraft 0.9 does not have. A node starts an
-//! election only if a quorum confirms that there is no leader. Without pre-vote, a node that was
-//! partitioned or suspended returns with a higher term and deposes a leader that all other nodes
-//! follow.
+//! *Whether*: this module implements pre-vote. A node starts an election only if a quorum confirms
+//! that there is no leader. Without pre-vote, a node that was partitioned or suspended returns with
+//! a higher term and deposes a leader that all other nodes follow.
 //!
-//! *When*: openraft waits for the end of the leader's lease, then for a random election timeout,
-//! then for its next tick. With this module, the voters start elections as soon as the failed
-//! leader's lease ends. They take turns, so that they do not split the vote. A node that did not
-//! win, or never had a leader, waits for a random election timeout.
+//! *When*: openraft waits for the end of the leader's lease, then for a random election timeout.
+//! With this module, the voters start elections as soon as the failed leader's lease ends. They take
+//! turns, so that they do not split the vote. A node that did not win, or never had a leader, waits
+//! for a random election timeout.
 //!
 //! openraft's own elections are disabled. Enabling them after a successful pre-vote would not be
 //! safe: a process that is suspended at that point would still start an election when it resumes,
@@ -18,10 +17,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use openraft::async_runtime::WatchReceiver;
+use openraft::type_config::alias::AsyncRuntimeOf;
 use openraft::{Membership, ServerState};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{LogId, Member, NodeId, Vote};
+use crate::cluster::{KvCluster, LogId, Member, NodeId, Vote};
 use crate::network::ask_all;
 use crate::node::Node;
 use crate::role::Phase;
@@ -79,7 +80,7 @@ pub async fn run_elections(node: Arc<Node>) {
             None => timer.restart(&node),
         }
         // Fails only if Raft has stopped.
-        let _ = node.raft.trigger().elect().await;
+        let _ = node.raft.trigger().elect(false).await;
     }
 }
 
@@ -95,7 +96,7 @@ impl ElectionTimer {
     fn new(node: &Node) -> Self {
         let vote = current_vote(node);
         let raft = &node.settings.raft;
-        let timeout = raft.new_rand_election_timeout::<openraft::TokioRuntime>();
+        let timeout = raft.new_rand_election_timeout::<AsyncRuntimeOf<KvCluster>>();
         // Voters reject other candidates until the lease of the leader that they follow ends.
         let lease = if vote.is_committed() {
             node.settings.leader_lease()
@@ -121,7 +122,7 @@ impl ElectionTimer {
 }
 
 fn current_vote(node: &Node) -> Vote {
-    node.raft.metrics().borrow().vote
+    node.raft.metrics().borrow_watched().vote
 }
 
 /// This node's turn to start an election after a leader failed.
@@ -139,14 +140,14 @@ struct ElectionTurn {
 /// its lease has ended.
 fn next_turn(node: &Node) -> Option<ElectionTurn> {
     let metrics = node.raft.metrics();
-    let metrics = metrics.borrow();
+    let metrics = metrics.borrow_watched();
     if metrics.state != ServerState::Follower {
         return None;
     }
     let last_message = node.leader_contact.latest_from(metrics.vote)?;
     let heartbeat = node.settings.heartbeat();
     let membership = metrics.membership_config.membership();
-    let own_turn = turn_number(membership, metrics.vote.leader_id.voted_for()?, node.id())?;
+    let own_turn = turn_number(membership, metrics.vote.leader_id.voted_for, node.id())?;
     let lease_end = last_message.received_at + node.settings.leader_lease();
     Some(ElectionTurn {
         previous_vote: last_message.vote,
@@ -170,7 +171,7 @@ fn turn_number(
 /// Returns true if this node is a leader with a valid lease, or follows one.
 pub fn has_leader(node: &Node) -> bool {
     let metrics = node.raft.metrics();
-    let metrics = metrics.borrow();
+    let metrics = metrics.borrow_watched();
     let last_confirmation = match metrics.state {
         ServerState::Leader => node.quorum_acked_at(&metrics),
         _ => node
@@ -191,7 +192,12 @@ async fn win_pre_vote(node: &Node) -> bool {
         return false;
     }
     let last_log = node.log.last_log_id();
-    let membership = node.raft.metrics().borrow().membership_config.clone();
+    let membership = node
+        .raft
+        .metrics()
+        .borrow_watched()
+        .membership_config
+        .clone();
     let is_voter = membership.voter_ids().any(|id| id == node.id());
     let granted = BTreeSet::from([node.id()]);
     let limit = node.settings.heartbeat();
@@ -207,7 +213,12 @@ pub async fn win_quorum<Q: Serialize>(
     message: &Q,
     limit: Duration,
 ) -> bool {
-    let membership = node.raft.metrics().borrow().membership_config.clone();
+    let membership = node
+        .raft
+        .metrics()
+        .borrow_watched()
+        .membership_config
+        .clone();
     let membership = membership.membership();
     if is_quorum(membership, &granted) {
         return true;
@@ -261,7 +272,7 @@ mod tests {
             .chain(learners)
             .map(|&id| (id, Member::default()))
             .collect();
-        Membership::new(configs, nodes)
+        Membership::new(configs, nodes).unwrap()
     }
 
     #[test]

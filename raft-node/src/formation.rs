@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{InitializeError, RaftError};
+use openraft::errors::{InitializeError, RaftError};
 
 use crate::network::ask_all;
 use crate::node::Node;
@@ -29,8 +29,7 @@ pub async fn form(node: Arc<Node>) -> anyhow::Result<()> {
         }
         match node.raft.initialize(node.settings.cluster.clone()).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => return Ok(()),
-            Err(error @ RaftError::APIError(InitializeError::NotInMembers(_)))
-            | Err(error @ RaftError::Fatal(_)) => return Err(error.into()),
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(())

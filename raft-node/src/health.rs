@@ -21,6 +21,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use axum::{Json, Router};
+use openraft::async_runtime::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -86,7 +87,7 @@ async fn live(State(node): State<Arc<Node>>) -> Response {
 async fn detailed(State(node): State<Arc<Node>>) -> Response {
     let report = node.report();
     let failure = node.failure();
-    let metrics = node.raft.metrics().borrow().clone();
+    let metrics = node.raft.metrics().borrow_watched().clone();
     let body = json!({
         "report": report,
         "failure": failure,

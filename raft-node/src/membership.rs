@@ -12,10 +12,10 @@
 //! the remaining nodes have agreed on the membership without the removed node.
 //!
 //! Only the leader accepts changes, one at a time. A new node is first added without a vote, and
-//! becomes a voter once it has caught up. Changes of the voters use joint consensus: for a short
-//! time, a quorum of both the old and the new voters is needed. If the leader fails during a
-//! change, the next leader completes it. Requests can be repeated: if the change is already done,
-//! the answer is 200.
+//! becomes a voter once it has caught up. If the old and the new quorums may not overlap, the change
+//! uses joint consensus: for a short time, a quorum of both the old and the new voters is needed. If
+//! the leader fails during that time, the next leader completes the change. Requests can be repeated:
+//! if the change is already done, the answer is 200.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,12 +27,13 @@ use axum::routing::{delete, get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use openraft::ChangeMembers;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::api::ApiError;
-use crate::cluster::{Member, NodeId, StoredMembership};
+use crate::cluster::{KvCluster, Member, NodeId, StoredMembership};
 use crate::node::Node;
 use crate::role::Role;
 use crate::transfer;
@@ -65,7 +66,7 @@ pub struct MemberList {
     /// Index of the last log entry that the answering node has applied. If it is low, the list may
     /// be outdated.
     pub commit_index: u64,
-    /// True during a change of the voters.
+    /// True during a change of the voters that uses joint consensus.
     pub changing: bool,
     /// The members, sorted by id.
     pub members: Vec<MemberListEntry>,
@@ -218,7 +219,7 @@ pub async fn finish_joint_changes(node: Arc<Node>) {
         let is_half_done = |current: &crate::cluster::RaftMetrics| {
             current.current_leader == Some(node.id()) && is_joint(&current.membership_config)
         };
-        if metrics.wait_for(is_half_done).await.is_err() {
+        if metrics.wait_until(is_half_done).await.is_err() {
             return;
         }
         // If a request on this node is still making the change, wait until that request has
@@ -271,13 +272,16 @@ async fn propose_change(
     changed.map(|_| ()).map_err(change_error)
 }
 
-fn change_error(error: RaftError<NodeId, ClientWriteError<NodeId, Member>>) -> ApiError {
+fn change_error(error: RaftError<KvCluster, ClientWriteError<KvCluster>>) -> ApiError {
     match error {
         // The node was the leader when the change began, so its entry may be in a log.
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => {
-            ApiError::outcome_unknown("this node has lost the lead during the change")
-        }
+        RaftError::APIError(
+            ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_),
+        ) => ApiError::outcome_unknown("this node has lost the lead during the change"),
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
+            ApiError::conflict("refused", error)
+        }
+        RaftError::APIError(ClientWriteError::PreconditionFailed(error)) => {
             ApiError::conflict("refused", error)
         }
         RaftError::Fatal(error) => ApiError::unavailable("stopping", error),
@@ -294,7 +298,7 @@ fn check_is_leader(node: &Node) -> Result<(), ApiError> {
 /// Returns true if a quorum of `voters` has answered this leader recently. Without it, the cluster
 /// could not commit anything after a change to these voters.
 fn is_quorum_reachable(node: &Node, voters: &BTreeSet<NodeId>) -> bool {
-    let vote = node.raft.metrics().borrow().vote;
+    let vote = node.raft.metrics().borrow_watched().vote;
     let has_answered = |id: &&NodeId| {
         let acked_at = node.peers.quorum_acks.acked_at(vote, **id);
         **id == node.id() || acked_at.is_some_and(|at| at.elapsed() < node.settings.leader_lease())
@@ -305,7 +309,7 @@ fn is_quorum_reachable(node: &Node, voters: &BTreeSet<NodeId>) -> bool {
 /// Returns the newest membership in this node's log, committed or not.
 fn latest_membership(node: &Node) -> StoredMembership {
     let metrics = node.raft.metrics();
-    let metrics = metrics.borrow();
+    let metrics = metrics.borrow_watched();
     metrics.membership_config.as_ref().clone()
 }
 

@@ -4,7 +4,7 @@
 //!
 //! The path contains the id of the receiver. If another node has taken over the address, it rejects
 //! the message. If a peer does not answer, openraft retries after one heartbeat. openraft's default
-//! delay, half a second, is longer than the election timeout of a peer that has just restarted.
+//! delay, up to a second, is longer than the election timeout of a peer that has just restarted.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper::{Method, StatusCode};
-use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, RaftNetwork, RaftNetworkFactory};
+use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::cluster::{KvCluster, Member, NodeId, Snapshot, SnapshotMeta, Vote};
@@ -28,7 +28,19 @@ use crate::contact::QuorumAcks;
 use crate::http_client::HttpClient;
 use crate::store::{LogStore, encode_header};
 
-type RpcError = RPCError<NodeId, Member, RaftError<NodeId>>;
+type RpcError = RPCError<KvCluster>;
+
+/// The answer to an AppendEntries message. It has the JSON form of openraft 0.9's answer, so that a
+/// cluster can be upgraded node by node.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum AppendAnswer {
+    /// The receiver has all entries of the message.
+    Success,
+    /// The receiver's log lacks the entry that precedes the entries of the message.
+    Conflict,
+    /// The receiver has this vote, and rejects the sender's vote.
+    HigherVote(Vote),
+}
 
 /// The JSON line before the data of a snapshot.
 #[derive(Debug, Serialize, Deserialize)]
@@ -115,39 +127,47 @@ impl Peer {
     }
 }
 
-impl RaftNetwork<KvCluster> for Peer {
+impl RaftNetworkV2<KvCluster> for Peer {
+    type SnapshotData = Bytes;
+
     async fn append_entries(
         &mut self,
         message: AppendEntriesRequest<KvCluster>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<NodeId>, RpcError> {
-        let body = postcard::to_stdvec(&message).map_err(unreachable)?;
+    ) -> Result<AppendResult<KvCluster>, RpcError> {
+        let body = postcard::to_vec(&message).map_err(unreachable)?;
         let log_position = self.peers.log.queue_position();
         let sent_at = Instant::now();
         let answer = self.post("append", body.into(), option.hard_ttl()).await;
-        let answer = answer.map_err(unreachable)?;
-        match &answer {
-            AppendEntriesResponse::Success
-            | AppendEntriesResponse::PartialSuccess(_)
-            | AppendEntriesResponse::Conflict => {
-                self.peers
-                    .quorum_acks
-                    .record(message.vote, self.target, sent_at)
+        let result = match answer.map_err(unreachable)? {
+            AppendAnswer::Success => Ok(message.last_log_id()),
+            AppendAnswer::Conflict => {
+                let log_id = message
+                    .prev_log_id
+                    .context("conflict at the start of the log");
+                Err(AppendError::Conflict {
+                    log_id: log_id.map_err(unreachable)?,
+                    hint: None,
+                })
             }
-            AppendEntriesResponse::HigherVote(_) => {}
+            AppendAnswer::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        };
+        if !matches!(result, Err(AppendError::HigherVote(_))) {
+            let acks = &self.peers.quorum_acks;
+            acks.record(message.vote, self.target, sent_at);
         }
         // When openraft gets the first acknowledgement, it also counts this node's own copy of the
         // entries toward the quorum. So return the answer only when that copy is on disk.
         let durable = self.peers.log.wait_durable(log_position).await;
         durable.map_err(unreachable)?;
-        Ok(answer)
+        Ok(result)
     }
 
     async fn vote(
         &mut self,
-        message: VoteRequest<NodeId>,
+        message: VoteRequest<KvCluster>,
         option: RPCOption,
-    ) -> Result<VoteResponse<NodeId>, RpcError> {
+    ) -> Result<VoteResponse<KvCluster>, RpcError> {
         let answer = self.call("vote", &message, option.hard_ttl()).await;
         Ok(answer.map_err(unreachable)?)
     }
@@ -158,7 +178,7 @@ impl RaftNetwork<KvCluster> for Peer {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<NodeId>, StreamingError<KvCluster, Fatal<NodeId>>> {
+    ) -> Result<SnapshotResponse<KvCluster>, StreamingError<KvCluster>> {
         let header = SnapshotHeader {
             vote,
             meta: snapshot.meta,
@@ -173,8 +193,8 @@ impl RaftNetwork<KvCluster> for Peer {
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(self.peers.retry_delay))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(self.peers.retry_delay)))
     }
 }
 
@@ -202,6 +222,6 @@ pub async fn ask_all<Q: Serialize, A: DeserializeOwned>(
 }
 
 /// Converts an error so that openraft waits before it tries again.
-fn unreachable(error: impl Into<anyhow::Error>) -> Unreachable {
-    AnyError::error(format!("{:#}", error.into())).into()
+fn unreachable(error: impl Into<anyhow::Error>) -> Unreachable<KvCluster> {
+    Unreachable::from_string(format!("{:#}", error.into()))
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
 use serde::Serialize;
 use thiserror::Error;
 use tokio::sync::{Mutex, RwLock, RwLockWriteGuard, watch};
@@ -209,13 +210,13 @@ impl Node {
 
     /// Returns the current role and its reason.
     pub fn role_decision(&self) -> RoleDecision {
-        self.observe(&self.raft.metrics().borrow()).1
+        self.observe(&self.raft.metrics().borrow_watched()).1
     }
 
     /// Returns the current state of this node.
     pub fn report(&self) -> Report {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         let (observation, decision) = self.observe(&metrics);
         let leader = match decision.role {
             Role::Leader | Role::Replica => observation.leader,
@@ -253,7 +254,7 @@ impl Node {
     pub fn failure(&self) -> Option<String> {
         self.raft
             .metrics()
-            .borrow()
+            .borrow_watched()
             .running_state
             .as_ref()
             .err()

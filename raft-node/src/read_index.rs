@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use openraft::async_runtime::WatchReceiver;
+use openraft::{LinearizerOption, ReadPolicy};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 
@@ -132,7 +134,7 @@ impl CommitIndexSource {
     async fn fetch_commit_index(&self) -> Result<u64, ReadError> {
         let (leader, term, member) = {
             let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             let leader = metrics.current_leader.ok_or(ReadError::NoLeader)?;
             let member = metrics
                 .membership_config
@@ -152,7 +154,7 @@ impl CommitIndexSource {
         };
         // If the leader hangs, wait for it only until there is a new leader.
         let mut metrics = self.raft.metrics();
-        let leader_changed = metrics.wait_for(|current| {
+        let leader_changed = metrics.wait_until(|current| {
             current.current_leader != Some(leader) || current.current_term != term
         });
         tokio::select! {
@@ -164,9 +166,13 @@ impl CommitIndexSource {
     }
 
     async fn own_commit_index(&self) -> Result<u64, ReadError> {
-        let read_log_id = self.raft.get_read_log_id().await;
-        let (read, _applied) =
-            read_log_id.map_err(|error| ReadError::NotConfirmed(error.to_string().into()))?;
-        Ok(read.map_or(0, |id| id.index))
+        // Two heartbeats, because the confirmation is sent only after a heartbeat that is in flight.
+        // openraft's default, the whole lease, would delay the error of a leader without a quorum.
+        let limit = Duration::from_millis(self.raft.config().heartbeat_interval) * 2;
+        let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(limit);
+        let linearizer = self.raft.get_read_linearizer(option).await;
+        let linearizer =
+            linearizer.map_err(|error| ReadError::NotConfirmed(error.to_string().into()))?;
+        Ok(linearizer.read_log_id().log_id().index)
     }
 }

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::NodeId;
@@ -48,7 +49,7 @@ pub fn answer_membership(node: &Node, requester: NodeId) -> MembershipAnswer {
 }
 
 fn has_leader_contact(node: &Node) -> bool {
-    let is_leader = node.raft.metrics().borrow().state == ServerState::Leader;
+    let is_leader = node.raft.metrics().borrow_watched().state == ServerState::Leader;
     let last_message = node.leader_contact.latest();
     is_leader
         || last_message.is_some_and(|last_message| {
@@ -57,7 +58,12 @@ fn has_leader_contact(node: &Node) -> bool {
 }
 
 async fn was_removed(node: &Node) -> bool {
-    let membership = node.raft.metrics().borrow().membership_config.clone();
+    let membership = node
+        .raft
+        .metrics()
+        .borrow_watched()
+        .membership_config
+        .clone();
     let index = membership.log_id().map(|id| id.index);
     let own_id = node.id();
     let peers = membership

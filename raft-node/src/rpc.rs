@@ -10,14 +10,15 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use axum::routing::post;
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::{AppendEntriesRequest, AppendError, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::{KvCluster, NodeId, Snapshot, Vote};
 use crate::contact::LeaderMessage;
 use crate::election::{self, PreVote};
-use crate::network::SnapshotHeader;
+use crate::network::{AppendAnswer, SnapshotHeader};
 use crate::node::Node;
 use crate::removal;
 use crate::store::split_header;
@@ -71,28 +72,22 @@ async fn append(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
         postcard::from_bytes(&body).map_err(malformed)?;
     let vote = message.vote;
     let commit_index = message.leader_commit.map_or(0, |id| id.index);
-    let answer = node
-        .raft
-        .append_entries(message)
-        .await
-        .map_err(unavailable)?;
-    match answer {
-        AppendEntriesResponse::Success
-        | AppendEntriesResponse::PartialSuccess(_)
-        | AppendEntriesResponse::Conflict => {
-            record_leader_message(&node, vote, commit_index);
-            // The leader relies on this: acknowledged entries must be on this node's disk.
-            let log_position = node.log.queue_position();
-            let durable = node.log.wait_durable(log_position).await;
-            durable.map_err(unavailable)?;
-        }
-        AppendEntriesResponse::HigherVote(_) => {}
-    }
+    let result = node.raft.append_entries(message).await;
+    let answer = match result.map_err(unavailable)? {
+        Ok(_) => AppendAnswer::Success,
+        Err(AppendError::Conflict { .. }) => AppendAnswer::Conflict,
+        Err(AppendError::HigherVote(higher)) => return encode(&AppendAnswer::HigherVote(higher)),
+    };
+    record_leader_message(&node, vote, commit_index);
+    // The leader relies on this: acknowledged entries must be on this node's disk.
+    let log_position = node.log.queue_position();
+    let durable = node.log.wait_durable(log_position).await;
+    durable.map_err(unavailable)?;
     encode(&answer)
 }
 
 async fn vote(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
-    let message: VoteRequest<NodeId> = decode(&body)?;
+    let message: VoteRequest<KvCluster> = decode(&body)?;
     let answer = node.raft.vote(message).await.map_err(unavailable)?;
     encode(&answer)
 }
@@ -102,7 +97,7 @@ async fn snapshot(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
     let commit_index = header.meta.last_log_id.map_or(0, |id| id.index);
     let snapshot = Snapshot {
         meta: header.meta,
-        snapshot: Box::new(data),
+        snapshot: data,
     };
     let answer = node
         .raft
@@ -117,7 +112,7 @@ async fn snapshot(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
 
 /// Answers only if this node is the leader. If replicas forwarded the request, it could loop.
 async fn read_index(State(node): State<Arc<Node>>) -> Reply {
-    if node.raft.metrics().borrow().current_leader != Some(node.id()) {
+    if node.raft.metrics().borrow_watched().current_leader != Some(node.id()) {
         return Err(unavailable("not the leader"));
     }
     encode(&node.committed_index().await.map_err(unavailable)?)

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use axum::Router;
 use axum::serve::ListenerExt;
+use openraft::async_runtime::WatchReceiver;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -126,7 +127,7 @@ async fn wait_for_raft_failure(node: &Node) -> String {
     let mut metrics = node.raft.metrics();
     // Fails if Raft's task has ended.
     let _ = metrics
-        .wait_for(|current| current.running_state.is_err())
+        .wait_until(|current| current.running_state.is_err())
         .await;
     node.failure().unwrap_or_else(|| "its task ended".into())
 }
@@ -136,7 +137,7 @@ async fn log_role_changes(node: Arc<Node>) {
     let mut metrics = node.raft.metrics();
     let mut last_logged = None;
     loop {
-        metrics.mark_unchanged();
+        drop(metrics.borrow_and_update());
         let report = node.report();
         let current = (report.role, report.term, report.leader);
         if last_logged != Some(current) {

@@ -1,14 +1,14 @@
 //! Leadership transfer, for a planned stop or at an operator's request. It takes a few round trips
 //! and does not wait for an election timeout.
 //!
-//! openraft 0.9 has no leadership transfer, so it is built from other functions (ADR 0020):
+//! The steps are (ADR 0020):
 //!
 //! 1. New writes are paused, pending writes complete, and the successor's log catches up with the
 //!    leader's.
 //! 2. *Release*: the other voters, then the leader itself, store a vote for the successor in the
-//!    next term. To do this, they install an empty snapshot that carries this vote, which openraft
-//!    accepts without checking the leader's lease. The new vote is not committed, and the lease
-//!    only protects a committed vote, so these nodes no longer reject the successor.
+//!    next term. To do this, they pass a vote request to openraft that the leader has authorized,
+//!    which openraft accepts without checking the leader's lease. The new vote is not committed, and
+//!    the lease only protects a committed vote, so these nodes no longer reject the successor.
 //! 3. *Stand*: the successor stands for election in that next term. Each voter checks the
 //!    successor's log as in any election.
 //!
@@ -23,12 +23,15 @@ use axum::Json;
 use axum::extract::State;
 use bytes::Bytes;
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::VoteRequest;
+use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use thiserror::Error;
 
 use crate::api::ApiError;
-use crate::cluster::{LogId, Member, NodeId, Snapshot, SnapshotMeta, Vote};
+use crate::cluster::{LogId, Member, NodeId, Vote};
 use crate::election::win_quorum;
 use crate::node::Node;
 use crate::role::Role;
@@ -157,7 +160,7 @@ pub async fn post_transfer(
 pub async fn handle_release(node: &Node, request: &ReleaseRequest) -> anyhow::Result<bool> {
     let ReleaseRequest { vote, successor } = *request;
     let new_vote = Vote::new(vote.leader_id.term + 1, successor);
-    let current_vote = node.raft.metrics().borrow().vote;
+    let current_vote = node.raft.metrics().borrow_watched().vote;
     // The leader may already have this vote, from the answer of a voter that was released before.
     if current_vote == new_vote {
         return Ok(true);
@@ -165,12 +168,14 @@ pub async fn handle_release(node: &Node, request: &ReleaseRequest) -> anyhow::Re
     if current_vote != vote {
         return Ok(false);
     }
-    let empty_snapshot = Snapshot {
-        meta: SnapshotMeta::default(),
-        snapshot: Box::default(),
+    let vote_request = VoteRequest {
+        vote: new_vote,
+        // Newer than any entry of the current leader, so that the log check passes. The successor
+        // does not get this answer: its own request follows, and is checked against the log.
+        last_log_id: Some(LogId::new(new_vote.leader_id.to_committed(), 0)),
+        leadership_transfer_from: Some(vote),
     };
-    let installed = node.raft.install_full_snapshot(new_vote, empty_snapshot);
-    Ok(installed.await?.vote == new_vote)
+    Ok(node.raft.vote(vote_request).await?.vote == new_vote)
 }
 
 /// Handles [`ElectionRequest`] on the successor. Returns true if it has started an election.
@@ -183,19 +188,19 @@ pub async fn handle_election_request(
 ) -> anyhow::Result<bool> {
     // If this node's vote has changed, its election would not be in the term for which the released
     // voters have stored their votes.
-    if node.raft.metrics().borrow().vote != request.vote
+    if node.raft.metrics().borrow_watched().vote != request.vote
         || node.log.last_log_id() < request.last_log
     {
         return Ok(false);
     }
-    node.raft.trigger().elect().await?;
+    node.raft.trigger().elect(false).await?;
     Ok(true)
 }
 
 /// Returns this node's vote if it is the leader.
 fn leading_vote(node: &Node) -> Option<Vote> {
     let metrics = node.raft.metrics();
-    let metrics = metrics.borrow();
+    let metrics = metrics.borrow_watched();
     (metrics.state == ServerState::Leader).then_some(metrics.vote)
 }
 
@@ -207,7 +212,7 @@ fn choose_successor(
     requested: Option<NodeId>,
 ) -> Result<(NodeId, Member), TransferError> {
     let metrics = node.raft.metrics();
-    let metrics = metrics.borrow();
+    let metrics = metrics.borrow_watched();
     let membership = metrics.membership_config.membership();
     let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
     let chosen = match requested {
@@ -230,7 +235,7 @@ fn choose_successor(
 /// Waits until the successor has this node's whole log, and returns the last entry.
 async fn catch_up(node: &Node, successor: NodeId) -> anyhow::Result<Option<LogId>> {
     let mut metrics = node.raft.metrics();
-    let caught_up = metrics.wait_for(|current| {
+    let caught_up = metrics.wait_until(|current| {
         let matched = current
             .replication
             .as_ref()

@@ -15,6 +15,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
+use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use crate::node::{Node, Report};
@@ -56,7 +57,7 @@ impl Watcher {
         let mut phase = self.node.phase();
         loop {
             // Mark the metrics as seen before reading them, so that no change in between is missed.
-            raft.mark_unchanged();
+            drop(raft.borrow_and_update());
             if *phase.borrow_and_update() == Phase::Stopping {
                 return None;
             }

@@ -1,14 +1,12 @@
 //! Combines the writes of many clients into one log entry, which needs only one fsync per node.
 //!
-//! openraft 0.9 makes and awaits one fsync per entry, so the disk limits the number of entries per
-//! second. While [`ENTRIES_IN_FLIGHT_MAX`] entries are pending, new writes wait and share the next
-//! entry.
+//! While [`ENTRIES_IN_FLIGHT_MAX`] entries are pending, new writes wait and share the next entry.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::ServerState;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use openraft::raft::ClientWriteResponse;
 use thiserror::Error;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -25,6 +23,8 @@ const COMMANDS_MAX: usize = 512;
 const BYTES_MAX: usize = 128 << 10;
 /// Maximum length of the queue. Further writes wait until there is space.
 const QUEUE_LENGTH_MAX: usize = 4096;
+/// Delay before an entry is proposed again while the leader has no lease.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// A write that is on the disks of a quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +111,7 @@ async fn propose_all(raft: Raft, mut queue: mpsc::Receiver<QueuedWrite>, limit: 
         // The pending entries may wait for a quorum that never comes. If another node becomes
         // leader meanwhile, reject the queued writes.
         let leader_changed =
-            metrics.wait_for(|current| current.current_leader.is_some_and(|id| id != current.id));
+            metrics.wait_until(|current| current.current_leader.is_some_and(|id| id != current.id));
         let permit = tokio::select! {
             biased;
             leader_changed = leader_changed => match leader_changed {
@@ -193,17 +193,29 @@ async fn commit(
     batch: Batch,
     limit: Duration,
 ) -> Result<ClientWriteResponse<KvCluster>, WriteError> {
-    // openraft has the same error for an entry that it has refused, and for one that it has appended
-    // and later removed. So only this test can prove that nothing was appended.
-    if raft.metrics().borrow().state != ServerState::Leader {
-        return Err(WriteError::NotLeader);
-    }
-    match tokio::time::timeout(limit, raft.client_write(batch)).await {
-        Ok(Ok(written)) => Ok(written),
-        Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-            Err(WriteError::LostLead)
+    let write = async {
+        loop {
+            let error = match raft.client_write(batch.clone()).await {
+                Ok(written) => return Ok(written),
+                Err(RaftError::APIError(error)) => error,
+                // If Raft has stopped, the entry may already be in its log.
+                Err(RaftError::Fatal(_)) => return Err(WriteError::OutcomeUnknown(limit)),
+            };
+            match error {
+                // openraft appends nothing while no quorum has confirmed the leader recently, also
+                // right after an election. The write waits for the quorum, as an appended entry does.
+                ClientWriteError::ForwardToLeader(rejection)
+                    if rejection.reason == ForwardReason::LeaseExpired =>
+                {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                ClientWriteError::ForwardToLeader(_) => return Err(WriteError::NotLeader),
+                ClientWriteError::LogEntryDiscarded(_) => return Err(WriteError::LostLead),
+                _ => return Err(WriteError::OutcomeUnknown(limit)),
+            }
         }
-        // If Raft has stopped, the entry may already be in its log.
-        Ok(Err(_)) | Err(_) => Err(WriteError::OutcomeUnknown(limit)),
-    }
+    };
+    tokio::time::timeout(limit, write)
+        .await
+        .unwrap_or(Err(WriteError::OutcomeUnknown(limit)))
 }

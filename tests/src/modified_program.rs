@@ -36,7 +36,7 @@ fn swap_registers(mut object: Vec<u8>) -> Result<Vec<u8>> {
     let mut count = 0;
     for (start, length) in code {
         let code = &mut object[usize::try_from(start)?..][..usize::try_from(length)?];
-        let mut instructions = code.chunks_exact_mut(INSTRUCTION);
+        let mut instructions = code.as_chunks_mut::<INSTRUCTION>().0.iter_mut();
         while let Some(instruction) = instructions.next() {
             match instruction[0] {
                 WIDE_LOAD => _ = instructions.next(),

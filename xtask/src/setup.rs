@@ -13,10 +13,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use lb_toolchain::{Compiler, LINKER_VERSION, Rustc, find_linker, which};
+use lb_toolchain::{Compiler, LINKER_VERSION, find_linker, which};
 
 pub use self::system::{Manager, apt, update_package_lists};
-pub use self::toolchain::COMPILER_PACKAGES;
 use self::toolchain::Source;
 use crate::privileges::Privileges;
 use crate::step::step;
@@ -126,16 +125,12 @@ pub fn has_stream_module(root: &Path) -> bool {
 struct Machine {
     /// True if any compiler can build the kernel programs.
     compiler: bool,
-    /// True if that compiler has its sources.
-    sources: bool,
     /// True if the user's compiler has the LLVM that the linker needs.
     llvm_fits: bool,
     linker: bool,
     missing_tools: Vec<(&'static str, &'static str)>,
     manager: Option<Manager>,
     rustup: bool,
-    /// True if micromamba can get the sources for an installed compiler.
-    conda: bool,
 }
 
 impl Machine {
@@ -152,34 +147,23 @@ impl Machine {
         if purpose == Purpose::Benchmarks && !has_stream_module(root) {
             missing_tools.push(STREAM_MODULE);
         }
-        let compiler = Compiler::find().filter(|_| is_own_system);
         Self {
-            compiler: compiler.is_some(),
-            sources: compiler.is_some_and(|compiler| compiler.uses_sources()),
-            llvm_fits: Rustc::of_user().is_some(),
+            compiler: is_own_system && Compiler::find().is_some(),
+            llvm_fits: Compiler::of_user().is_some(),
             linker: is_own_system && find_linker().is_some(),
             missing_tools,
             manager: Manager::find(),
             rustup: which("rustup").is_some(),
-            conda: which("micromamba").is_some() && Rustc::all().iter().any(|it| it.is_tested),
         }
     }
 
-    /// Returns the ways to a better compiler than the installed one, the best way first.
+    /// Returns the ways to get a compiler, the best way first.
     fn compiler_sources(&self) -> Vec<Source> {
-        let all = [
-            (Source::RustupComponent, self.rustup && self.llvm_fits),
-            (Source::RustupToolchain, self.rustup),
-            (Source::CondaForge, self.conda),
-            (
-                Source::Debian,
-                !self.compiler && self.manager == Some(Manager::Apt),
-            ),
-        ];
-        let useful = all
-            .into_iter()
-            .filter(|&(_, is_possible)| is_possible && !self.sources);
-        useful.map(|(source, _)| source).collect()
+        match (self.rustup, self.llvm_fits) {
+            (true, true) => vec![Source::RustupComponent, Source::RustupToolchain],
+            (true, false) => vec![Source::RustupToolchain],
+            (false, _) => Vec::new(),
+        }
     }
 }
 
@@ -225,11 +209,10 @@ fn plan(machine: &Machine) -> Result<Vec<Install>> {
             }))
         }
     }
-    let sources = machine.compiler_sources();
-    if !sources.is_empty() {
-        installs.push(Install::Compiler(sources));
-    } else if !machine.compiler {
-        by_hand.push("rustup (https://rustup.rs)".to_owned());
+    match machine.compiler_sources() {
+        _ if machine.compiler => {}
+        sources if sources.is_empty() => by_hand.push("rustup (https://rustup.rs)".to_owned()),
+        sources => installs.push(Install::Compiler(sources)),
     }
     installs.extend((!machine.linker).then_some(Install::Linker));
     ensure!(
@@ -257,15 +240,8 @@ mod tests {
 
     #[test]
     fn each_distribution_gets_the_same_toolchain() {
-        let sources = [
-            Source::RustupComponent,
-            Source::RustupToolchain,
-            Source::Debian,
-        ];
-        for (manager, ip, sources) in [
-            (Manager::Apt, "iproute2", &sources[..]),
-            (Manager::Dnf, "iproute", &sources[..2]),
-        ] {
+        let sources = [Source::RustupComponent, Source::RustupToolchain];
+        for (manager, ip) in [(Manager::Apt, "iproute2"), (Manager::Dnf, "iproute")] {
             let expected = [
                 Install::Packages(manager, vec![ip, "ethtool"]),
                 Install::Compiler(sources.to_vec()),
@@ -298,20 +274,12 @@ mod tests {
     }
 
     #[test]
-    fn debians_compiler_is_only_enough_if_the_sources_cannot_be_had() {
-        let mut machine = Machine {
+    fn an_installed_toolchain_needs_no_rustup() {
+        let machine = Machine {
             compiler: true,
             linker: true,
-            manager: Some(Manager::Apt),
             ..Machine::default()
         };
-        assert_eq!(plan(&machine).unwrap(), []);
-        machine.conda = true;
-        assert_eq!(
-            plan(&machine).unwrap(),
-            [Install::Compiler(vec![Source::CondaForge])]
-        );
-        machine.sources = true;
         assert_eq!(plan(&machine).unwrap(), []);
     }
 

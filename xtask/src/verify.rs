@@ -40,12 +40,13 @@ pub fn verify(workspace: &Workspace) -> Result<()> {
 
 /// Returns the clippy command for `lb-ebpf`. The crate is checked for the host's target, because
 /// rustup's clippy has no `core` for the BPF target. The `bpf` profile aborts on panic, so that a
-/// `no_std` binary can be checked without an unwinder. Missing docs are allowed, because the code
-/// that aya's macros generate has none.
+/// `no_std` binary can be checked without an unwinder. Two lints are allowed for the code that aya's
+/// macros generate: it has no docs, and its entry points dereference the kernel's pointer.
 fn kernel_clippy(workspace: &Workspace) -> Command {
     let mut cargo = workspace.cargo("clippy");
     cargo.args(["-p", "lb-ebpf", "--profile", "bpf"]);
     cargo.args(["--", "-D", "warnings", "-A", "missing-docs"]);
+    cargo.args(["-A", "clippy::not-unsafe-ptr-arg-deref"]);
     cargo
 }
 

@@ -125,7 +125,7 @@ mod user {
         pub fn set<T: Pod>(&mut self, variable: Variable<T>, value: T) -> Result<(), MapError> {
             let mut element = Element::default();
             bytes_of_mut(&mut element)[..size_of::<T>()].copy_from_slice(bytes_of(&value));
-            self.0.set(variable.0, element, 0)
+            self.0.set(variable.0, &element, 0)
         }
 
         /// Reads a variable.

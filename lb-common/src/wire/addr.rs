@@ -185,9 +185,7 @@ impl From<Ipv6Addr> for Ipv6 {
 impl From<Ipv6> for Ipv6Addr {
     fn from(Ipv6(words): Ipv6) -> Self {
         let mut bytes = [0; 16];
-        for (bytes, word) in bytes.chunks_exact_mut(4).zip(words) {
-            bytes.copy_from_slice(&word.to_ne_bytes());
-        }
+        bytes.copy_from_slice(words.map(u32::to_ne_bytes).as_flattened());
         Self::from(bytes)
     }
 }

@@ -60,11 +60,11 @@ impl Sum {
 /// Returns the sum of `bytes`. An odd last byte is padded with zero (RFC 1071, 1).
 pub fn sum(bytes: &[u8]) -> Sum {
     let mut total = Sum::default();
-    let mut words = bytes.chunks_exact(2);
-    for word in &mut words {
-        total = total.add_u16(u16::from_ne_bytes([word[0], word[1]]));
+    let (words, rest) = bytes.as_chunks();
+    for &word in words {
+        total = total.add_u16(u16::from_ne_bytes(word));
     }
-    match words.remainder() {
+    match rest {
         [last] => total.add_u16(u16::from_ne_bytes([*last, 0])),
         _ => total,
     }

@@ -14,8 +14,9 @@
 #![no_main]
 #![allow(missing_docs, reason = "a program's entry point is no API")]
 
+use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::xdp_action::{XDP_ABORTED, XDP_DROP, XDP_PASS, XDP_TX};
-use aya_ebpf::bindings::{BPF_F_PSEUDO_HDR, TC_ACT_UNSPEC};
+use aya_ebpf::bindings::{__sk_buff, BPF_F_PSEUDO_HDR, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::{bpf_ktime_get_ns, bpf_l4_csum_replace, bpf_redirect};
 use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, map, xdp};
 use aya_ebpf::maps::{Array, HashMap, PerCpuArray, ProgramArray};
@@ -528,7 +529,7 @@ fn rewrite(context: &TcContext) -> Option<()> {
         let sum = u32::from(!*ip_checksum) + u32::from(rewrite.difference);
         *ip_checksum = !((sum + (sum >> 16)) as u16);
         let (difference, flags) = (rewrite.difference.into(), BPF_F_PSEUDO_HDR.into());
-        bpf_l4_csum_replace(context.skb.skb, TCP_CHECKSUM, 0, difference, flags);
+        bpf_l4_csum_replace(context.as_ptr().cast(), TCP_CHECKSUM, 0, difference, flags);
     }
     Some(())
 }
@@ -544,7 +545,7 @@ fn mac_addresses(data: usize, end: usize) -> Option<*mut [u16; 6]> {
 fn send_back(context: &TcContext) -> i32 {
     // SAFETY: the context is the one that the kernel called us with; the
     // helper only stores where the packet goes after the program has returned.
-    unsafe { bpf_redirect((*context.skb.skb).ifindex, 0) as i32 }
+    unsafe { bpf_redirect((*context.as_ptr().cast::<__sk_buff>()).ifindex, 0) as i32 }
 }
 
 /// Looks up the packet's IPv4 flow, without waiting for the result: the least work that a program
@@ -595,7 +596,7 @@ fn look_up<F: Family + Copy>(
     // SAFETY: addresses and ports are within the headers, in the order of the key; every bit
     // pattern is a valid key, and it may be read from any even address.
     let key = unsafe { core::ptr::read_unaligned((data + F::KEY) as *const FlowKey<F>) };
-    let Some(flow) = map.get_ptr(key) else {
+    let Some(flow) = map.get_ptr(&key) else {
         return XDP_DROP;
     };
     // SAFETY: the pointer came from a look-up in this run of the program.

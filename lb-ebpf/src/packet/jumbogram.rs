@@ -58,7 +58,7 @@ pub fn restore_option(packet: &mut TcPacket) -> Option<()> {
 #[inline(always)]
 pub fn remove_option(packet: &mut TcPacket) -> Option<()> {
     find_headers::<SwappedJumbogram>(packet, START + OPTION_LENGTH)?;
-    let (skb, flags) = (packet.context.skb.skb, BPF_F_ADJ_ROOM_FIXED_GSO as u64);
+    let (skb, flags) = (packet.skb(), BPF_F_ADJ_ROOM_FIXED_GSO as u64);
     // SAFETY: the kernel called us with this context, and `&mut` excludes references. If the helper
     // fails, the frame has no valid IPv6 header, so its receiver drops it.
     if unsafe { bpf_skb_adjust_room(skb, -(OPTION_LENGTH as i32), BPF_ADJ_ROOM_MAC, flags) } != 0 {

@@ -7,10 +7,11 @@
 //! and only the kernel can tell the two cases apart. So this module calls the kernel's helpers if a
 //! checksum has that value, and also if the buffer contains several segments (GSO).
 
+use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
 use aya_ebpf::bindings::{
-    BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_INGRESS, BPF_F_PSEUDO_HDR,
-    TC_ACT_SHOT, TC_ACT_UNSPEC,
+    __sk_buff, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_INGRESS,
+    BPF_F_PSEUDO_HDR, TC_ACT_SHOT, TC_ACT_UNSPEC,
 };
 use aya_ebpf::helpers::generated::{
     bpf_clone_redirect, bpf_csum_diff, bpf_csum_update, bpf_skb_adjust_room, bpf_skb_change_tail,
@@ -65,6 +66,12 @@ static HAS_BRIDGE: u8 = 0;
 pub type TcPacket = Frame<TcContext>;
 
 impl TcPacket {
+    /// Returns the socket buffer, as the kernel's helpers take it.
+    #[inline(always)]
+    pub(super) fn skb(&self) -> *mut __sk_buff {
+        self.context.as_ptr().cast()
+    }
+
     /// Gives a rewritten packet to the host. With br_netfilter, connection tracking has already seen
     /// a packet that arrives at a bridge, with its old addresses. If it arrives again, that is forgotten.
     #[inline(always)]
@@ -73,7 +80,7 @@ impl TcPacket {
             return TC_ACT_UNSPEC;
         }
         // SAFETY: the kernel called us with this context.
-        unsafe { (*self.context.skb.skb).mark = DELIVERED_MARK };
+        unsafe { (*self.skb()).mark = DELIVERED_MARK };
         kernel::redirect(self.ifindex(), BPF_F_INGRESS).into()
     }
 
@@ -85,7 +92,7 @@ impl TcPacket {
 
     #[inline(always)]
     fn take_mark(&mut self, mark: u32) -> bool {
-        let skb = self.context.skb.skb;
+        let skb = self.skb();
         // SAFETY: the context is the one that the kernel called us with.
         unsafe {
             let has_mark = (*skb).mark == mark;
@@ -100,7 +107,7 @@ impl TcPacket {
     #[inline(always)]
     pub(super) fn read_length(&self) -> usize {
         // SAFETY: the kernel called us with this context.
-        unsafe { (&raw const (*self.context.skb.skb).len).read_volatile() as usize }
+        unsafe { (&raw const (*self.skb()).len).read_volatile() as usize }
     }
 
     /// Makes the first `needed` bytes accessible.
@@ -114,7 +121,7 @@ impl TcPacket {
             let length = self.read_length() as u32;
             // SAFETY: the context is the one that the kernel called us with, and there is no
             // reference to the packet yet. If this fails, headers are missing.
-            unsafe { bpf_skb_pull_data(self.context.skb.skb, length.min(LINEAR_LENGTH as u32)) };
+            unsafe { bpf_skb_pull_data(self.skb(), length.min(LINEAR_LENGTH as u32)) };
         }
     }
 
@@ -169,7 +176,7 @@ impl TcPacket {
     #[inline(always)]
     fn gso_size(&self) -> u32 {
         // SAFETY: the context is the one that the kernel called us with.
-        unsafe { (*self.context.skb.skb).gso_size }
+        unsafe { (*self.skb()).gso_size }
     }
 
     /// Returns the sum over the network and TCP header.
@@ -190,8 +197,7 @@ impl TcPacket {
         let header_length = size_of::<T>();
         let mode = BPF_ADJ_ROOM_MAC;
         // SAFETY: the kernel called us with this context, and `&mut self` excludes references.
-        let status =
-            unsafe { bpf_skb_adjust_room(self.context.skb.skb, header_length as i32, mode, flags) };
+        let status = unsafe { bpf_skb_adjust_room(self.skb(), header_length as i32, mode, flags) };
         if status != 0 {
             return None;
         }
@@ -223,7 +229,7 @@ impl Hook for TcPacket {
 
     #[inline(always)]
     fn copy_frame(&self, to: &mut QueuedFrame) -> Option<()> {
-        let skb = self.context.skb.skb;
+        let skb = self.skb();
         // SAFETY: the context is the one that the kernel called us with.
         let (has_vlan, vlan_type, vlan_control) =
             unsafe { ((*skb).vlan_present, (*skb).vlan_proto, (*skb).vlan_tci) };
@@ -254,12 +260,12 @@ impl Hook for TcPacket {
 
     #[inline(always)]
     fn has_connection<A>(&self, key: &FlowKey<A>) -> bool {
-        socket_lookup::has_connection(self.context.skb.skb.cast(), key)
+        socket_lookup::has_connection(self.skb().cast(), key)
     }
 
     #[inline(always)]
     fn queue_copy(&mut self) {
-        let (skb, ifindex) = (self.context.skb.skb, self.ifindex());
+        let (skb, ifindex) = (self.skb(), self.ifindex());
         // SAFETY: the kernel called us with this context, and `&mut self` excludes references to
         // the packet. If the helper fails, the client retransmits its SYN.
         unsafe {
@@ -321,7 +327,7 @@ impl Packet for TcPacket {
     #[inline(always)]
     fn ifindex(&self) -> u32 {
         // SAFETY: the context is the one that the kernel called us with.
-        unsafe { (*self.context.skb.skb).ifindex }
+        unsafe { (*self.skb()).ifindex }
     }
 
     #[inline(always)]
@@ -335,7 +341,7 @@ impl Packet for TcPacket {
 
     #[inline(always)]
     fn has_socket<A: Address>(&self, key: &FlowKey<A>) -> bool {
-        socket_lookup::has_socket(self.context.skb.skb.cast(), key)
+        socket_lookup::has_socket(self.skb().cast(), key)
     }
 
     #[inline(always)]
@@ -347,7 +353,7 @@ impl Packet for TcPacket {
     fn update_packet_sum(&mut self, delta: u16) {
         // SAFETY: the context is the one that the kernel called us with. The helper fails if no NIC
         // has computed a sum: then there is nothing to change.
-        unsafe { bpf_csum_update(self.context.skb.skb, delta as u32) };
+        unsafe { bpf_csum_update(self.skb(), delta as u32) };
     }
 
     #[inline(always)]
@@ -447,7 +453,7 @@ impl Packet for TcPacket {
         let new_length = self.network + length;
         // SAFETY: the context is the one that the kernel called us with. `&mut self` excludes any
         // reference to the packet.
-        let status = unsafe { bpf_skb_change_tail(self.context.skb.skb, new_length as u32, 0) };
+        let status = unsafe { bpf_skb_change_tail(self.skb(), new_length as u32, 0) };
         if status != 0 {
             return None;
         }

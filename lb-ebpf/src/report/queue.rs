@@ -68,7 +68,7 @@ pub fn send_refusal<A: AddressFamily>(context: &PacketContext<A>) -> Option<()> 
     let flow = &context.half_open.flow;
     let target = Selection::<A>::target(&Maps, flow.target())?;
     let key = mapped(&flow.pair_key(&context.segment.key, &target));
-    QUEUED.output::<FlowKey<Ipv6>>(key, 0).ok()
+    QUEUED.output::<FlowKey<Ipv6>>(&key, 0).ok()
 }
 
 /// The length of the copy is 0 until the copy is complete, because the agent may read it meanwhile.

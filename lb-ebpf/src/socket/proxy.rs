@@ -58,7 +58,7 @@ pub fn divert<F: SocketAddress>(
         },
         is_counted: u32::from(is_counted),
     };
-    if DIVERTED.insert(cookie, origin, BPF_ANY.into()).is_err() {
+    if DIVERTED.insert(&cookie, &origin, BPF_ANY.into()).is_err() {
         return false;
     }
     F::set_address(context.sock_addr, address, host.port);
@@ -95,13 +95,13 @@ pub fn announce(context: &SockOpsContext, cookie: SocketCookie) {
         None => v6,
     };
     // If this fails, the proxy resets the connection.
-    let _ = ORIGINS.insert(Origin::key_for(address, port), origin, BPF_ANY.into());
+    let _ = ORIGINS.insert(&Origin::key_for(address, port), origin, BPF_ANY.into());
 }
 
 #[inline(always)]
 fn diverted<'a>(cookie: SocketCookie) -> Option<&'a Origin> {
     // SAFETY: the entry was found in this run of the program, so its memory is not freed.
-    DIVERTED.get_ptr(cookie).map(|origin| unsafe { &*origin })
+    DIVERTED.get_ptr(&cookie).map(|origin| unsafe { &*origin })
 }
 
 /// Selects a server for a client of the proxy, and counts the connection.

@@ -32,7 +32,7 @@ impl<A: AddressFamily> Sockets<A> for Maps {
         match cell::<A>(cookie).map(|cell| unsafe { SocketCell::find(cell, cookie) }) {
             Some(SocketLocation::Cell(steered)) => Some(steered),
             Some(SocketLocation::Nowhere) => None,
-            Some(SocketLocation::Sockets) | None => copy(A::MAPS.sockets.get_ptr(cookie)),
+            Some(SocketLocation::Sockets) | None => copy(A::MAPS.sockets.get_ptr(&cookie)),
         }
     }
 
@@ -43,7 +43,7 @@ impl<A: AddressFamily> Sockets<A> for Maps {
         if cell.is_some_and(|cell| unsafe { SocketCell::insert(cell, cookie, steered) }) {
             return Inserted::Yes;
         }
-        let result = A::MAPS.sockets.insert(cookie, steered, u64::from(BPF_ANY));
+        let result = A::MAPS.sockets.insert(&cookie, steered, u64::from(BPF_ANY));
         if let (Ok(()), Some(cell)) = (result, cell) {
             // SAFETY: the element exists as long as the map.
             unsafe { SocketCell::increment_overflow(cell) };
@@ -58,7 +58,7 @@ impl<A: AddressFamily> Sockets<A> for Maps {
         if cell.is_some_and(|cell| unsafe { SocketCell::remove(cell, cookie) }) {
             return true;
         }
-        let removed = A::MAPS.sockets.remove(cookie).is_ok();
+        let removed = A::MAPS.sockets.remove(&cookie).is_ok();
         if let (true, Some(cell)) = (removed, cell) {
             // SAFETY: the element exists as long as the map.
             unsafe { SocketCell::decrement_overflow(cell) };

@@ -1,35 +1,37 @@
 //! Selects one of the installed Rust compilers for the kernel programs.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
-use std::{env, fs};
 
-use crate::{BuildError, LLVM, RUST, TARGET, output_of, sources_directory};
+use crate::{BuildError, LLVM, RUST, output_of};
 
-/// The compiler of Debian's packages.
-pub const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
-/// The sources of the standard library, below a sysroot.
-const LIBRARY: &str = "lib/rustlib/src/rust/library";
+/// A file of the component `rust-src`, below a sysroot.
+const SOURCES: &str = "lib/rustlib/src/rust/library/Cargo.lock";
 
 /// An installed compiler with [`LLVM`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rustc {
+pub struct Compiler {
     sysroot: PathBuf,
     /// True if its version is [`RUST`].
-    pub is_tested: bool,
+    is_tested: bool,
 }
 
-impl Rustc {
-    /// Returns the compiler that the user has selected, if it has the right LLVM.
+impl Compiler {
+    /// Returns the best compiler of this machine that has the sources of `core`, if there is one.
+    pub fn find() -> Option<Self> {
+        let of_rustup = Self::ask(&["rustup", "run", RUST, "rustc"]);
+        Self::select([Self::of_user(), of_rustup].into_iter().flatten())
+    }
+
+    /// Returns the compiler that the user has selected, if it has the right LLVM. It may lack the
+    /// sources.
     pub fn of_user() -> Option<Self> {
         Self::ask(&["rustc"])
     }
 
-    /// Returns all compilers with the right LLVM.
-    pub fn all() -> Vec<Self> {
-        let of_rustup = Self::ask(&["rustup", "run", RUST, "rustc"]);
-        let all = [Self::of_user(), of_rustup, Self::ask(&[DEBIAN_RUSTC])];
-        all.into_iter().flatten().collect()
+    fn select(candidates: impl Iterator<Item = Self>) -> Option<Self> {
+        let usable = candidates.filter(|compiler| compiler.sysroot.join(SOURCES).exists());
+        usable.min_by_key(|compiler| !compiler.is_tested)
     }
 
     fn ask(command: &[&str]) -> Option<Self> {
@@ -48,53 +50,6 @@ impl Rustc {
         let (llvm, _) = field("LLVM version: ")?.split_once('.')?;
         let is_tested = field("release: ")? == RUST;
         (llvm == LLVM).then_some(Self { sysroot, is_tested })
-    }
-}
-
-/// Where `core` for [`TARGET`] comes from.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Core {
-    /// The compiler's component `rust-src`.
-    OwnSources,
-    /// The same sources in another directory.
-    Sources(PathBuf),
-    /// A Debian package.
-    Prebuilt,
-}
-
-/// A compiler that can build for [`TARGET`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Compiler {
-    rustc: Rustc,
-    core: Core,
-}
-
-impl Compiler {
-    /// Returns the best compiler of this machine, if it has one.
-    pub fn find() -> Option<Self> {
-        Self::select(Rustc::all(), &sources_directory())
-    }
-
-    fn select(candidates: Vec<Rustc>, downloaded: &Path) -> Option<Self> {
-        let has_sources = |root: &Path| root.join(LIBRARY).join("Cargo.lock").exists();
-        let usable = candidates.into_iter().filter_map(|rustc| {
-            let core = if contains_core(&rustc.sysroot.join(format!("lib/rustlib/{TARGET}/lib"))) {
-                Core::Prebuilt
-            } else if has_sources(&rustc.sysroot) {
-                Core::OwnSources
-            } else if rustc.is_tested && has_sources(downloaded) {
-                Core::Sources(downloaded.join(LIBRARY))
-            } else {
-                return None;
-            };
-            Some(Self { rustc, core })
-        });
-        usable.min_by_key(|compiler| (!compiler.uses_sources(), !compiler.rustc.is_tested))
-    }
-
-    /// Returns false for Debian's packages, which are only a fallback.
-    pub fn uses_sources(&self) -> bool {
-        self.core != Core::Prebuilt
     }
 
     /// Returns the shared library with this compiler's LLVM.
@@ -124,17 +79,10 @@ impl Compiler {
     /// Returns the command `cargo build` with this compiler.
     pub(crate) fn cargo_build(&self) -> Command {
         // Only a compiler's own cargo knows how to build its `core`.
-        let mut cargo = Command::new(match self.uses_sources() {
-            true => self.program("cargo").into(),
-            false => env::var_os("CARGO").unwrap_or_else(|| "cargo".into()),
-        });
-        cargo.arg("build").env("RUSTC", self.program("rustc"));
+        let mut cargo = Command::new(self.program("cargo"));
+        cargo.args(["build", "-Zbuild-std=core"]);
+        cargo.env("RUSTC", self.program("rustc"));
         cargo.env("RUSTC_BOOTSTRAP", "1");
-        cargo.args(self.uses_sources().then_some("-Zbuild-std=core"));
-        if let Core::Sources(library) = &self.core {
-            // Cargo has no documented setting for this, but only one version of it gets here.
-            cargo.env("__CARGO_TESTS_ONLY_SRC_ROOT", library);
-        }
         // Clippy runs as a wrapper of `rustc`, and has no `core` for kernel programs. With
         // incremental compilation, the programs need more stack than the kernel has.
         for name in [
@@ -148,29 +96,20 @@ impl Compiler {
     }
 
     fn program(&self, name: &str) -> PathBuf {
-        self.rustc.sysroot.join("bin").join(name)
+        self.sysroot.join("bin").join(name)
     }
-}
-
-/// Returns true if a library directory has `libcore-*.rlib`.
-pub fn contains_core(directory: &Path) -> bool {
-    let Ok(entries) = fs::read_dir(directory) else {
-        return false;
-    };
-    entries.flatten().any(|entry| {
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        name.starts_with("libcore-") && name.ends_with(".rlib")
-    })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::path::Path;
+
     use super::*;
 
-    fn rustc(release: &str, llvm: &str, sysroot: &Path) -> Option<Rustc> {
+    fn rustc(release: &str, llvm: &str, sysroot: &Path) -> Option<Compiler> {
         let versions = format!("rustc {release}\nrelease: {release}\nLLVM version: {llvm}");
-        Rustc::parse(&versions, sysroot.to_owned())
+        Compiler::parse(&versions, sysroot.to_owned())
     }
 
     fn create(file: &Path) {
@@ -180,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_compiler_with_another_llvm_is_not_used() {
-        for (llvm, fits) in [("21.1.8", false), ("22.1.2", true), ("23.1.0", false)] {
+        for (llvm, fits) in [("22.1.8", false), ("23.1.5", true), ("24.1.0", false)] {
             assert_eq!(rustc(RUST, llvm, Path::new("/usr")).is_some(), fits);
         }
     }
@@ -189,10 +128,7 @@ mod tests {
     fn a_compiler_without_a_shared_llvm_gets_no_advice_to_install_it_again() {
         let root = tempfile::tempdir().unwrap();
         create(&root.path().join("bin/rustc"));
-        let compiler = Compiler {
-            rustc: rustc(RUST, "22.1.2", root.path()).unwrap(),
-            core: Core::OwnSources,
-        };
+        let compiler = rustc(RUST, "23.1.5", root.path()).unwrap();
         let error = compiler.llvm_library().unwrap_err().to_string();
         assert!(
             error.contains("glibc") && !error.contains("setup"),
@@ -201,26 +137,18 @@ mod tests {
     }
 
     #[test]
-    fn the_tested_version_is_preferred_and_debians_packages_come_last() {
+    fn the_tested_version_is_preferred_if_it_has_the_sources() {
         let root = tempfile::tempdir().unwrap();
-        let [debian, newer, tested, download] = ["a", "b", "c", "d"].map(|it| root.path().join(it));
+        let [newer, tested] = ["a", "b"].map(|it| root.path().join(it));
         let selected = || {
-            let all = [("1.96.0", &debian), ("1.96.0", &newer), (RUST, &tested)];
-            let all = all.map(|(release, sysroot)| rustc(release, "22.1.2", sysroot).unwrap());
-            Compiler::select(all.into(), &download).map(|it| (it.rustc.sysroot, it.core))
+            let all = [("1.101.0", &newer), (RUST, &tested)];
+            let all = all.map(|(release, sysroot)| rustc(release, "23.1.5", sysroot).unwrap());
+            Compiler::select(all.into_iter()).map(|it| it.sysroot)
         };
-        let libraries = debian.join(format!("lib/rustlib/{TARGET}/lib"));
-        create(&libraries.join("libcompiler_builtins-1.rlib"));
         assert_eq!(selected(), None);
-        create(&libraries.join("libcore-1.rlib"));
-        assert_eq!(selected(), Some((debian.clone(), Core::Prebuilt)));
-        for (sources, sysroot, core) in [
-            (&newer, &newer, Core::OwnSources),
-            (&download, &tested, Core::Sources(download.join(LIBRARY))),
-            (&tested, &tested, Core::OwnSources),
-        ] {
-            create(&sources.join(LIBRARY).join("Cargo.lock"));
-            assert_eq!(selected(), Some((sysroot.clone(), core)));
+        for sysroot in [&newer, &tested] {
+            create(&sysroot.join(SOURCES));
+            assert_eq!(selected().as_ref(), Some(sysroot));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Finds the compiler and the linker for kernel programs, and runs them.
 //!
-//! A stable compiler builds `core` from its sources, and bpf-linker loads the LLVM of that compiler.
+//! A stable compiler builds `core` from its sources, and bpf-linker uses the LLVM of that compiler.
 //! Nothing is installed here: `cargo xtask setup` does that. [`Build`] compiles the kernel programs.
 
 // xtask needs this crate, so it cannot print its own message there.
@@ -16,16 +16,16 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 pub use build::{Build, BuildError};
-pub use compiler::{Compiler, DEBIAN_RUSTC, Rustc, contains_core};
+pub use compiler::Compiler;
 
 /// Target triple of kernel programs.
 pub const TARGET: &str = "bpfel-unknown-none";
 /// The version of Rust with which the kernel programs are tested.
-pub const RUST: &str = "1.95.0";
-/// The version of bpf-linker. Version 0.13 needs the system's LLVM.
-pub const LINKER_VERSION: &str = "0.10.4";
+pub const RUST: &str = "1.100.1";
+/// The version of bpf-linker.
+pub const LINKER_VERSION: &str = "0.13.0";
 /// The major version of the LLVM in [`RUST`], whose interface the linker is compiled for.
-pub const LLVM: &str = "22";
+pub const LLVM: &str = "23";
 
 /// Returns the directory in which `cargo xtask setup` installs the linker. Other projects may need
 /// another version in `PATH`.
@@ -33,12 +33,8 @@ pub fn linker_directory() -> PathBuf {
     cargo_home().join(format!("lb/bpf-linker-{LINKER_VERSION}"))
 }
 
-/// Returns the directory for the sources of [`RUST`] if rustup cannot download them.
-pub fn sources_directory() -> PathBuf {
-    cargo_home().join(format!("lb/rust-src-{RUST}"))
-}
-
-/// Returns the path of a linker with [`LINKER_VERSION`].
+/// Returns the path of a linker with [`LINKER_VERSION`]. A linker does not start, and so is not found,
+/// if an update of Rust has removed its LLVM.
 pub fn find_linker() -> Option<PathBuf> {
     let own = linker_directory().join("bin/bpf-linker");
     [own].into_iter().chain(which("bpf-linker")).find(|linker| {

@@ -270,7 +270,7 @@ impl Shared {
     fn reserve(&self, bytes: usize) -> bool {
         let add = |total: usize| Some(total + bytes).filter(|&sum| sum <= upload::ALL_COPIES_MAX);
         self.copied_bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add)
             .is_ok()
     }
 }

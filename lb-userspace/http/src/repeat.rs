@@ -121,7 +121,7 @@ impl Budget {
     pub(crate) fn count_request(&self) {
         let _ = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |debt| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |debt| {
                 debt.checked_sub(1)
             });
     }

@@ -11,7 +11,8 @@ fn loopback_servers(pool: &Pool) -> impl Iterator<Item = SocketAddr> {
         let Host::Address(ip) = server.address.host else {
             return None;
         };
-        Some(SocketAddr::new(ip, server.address.port)).filter(|_| ip.is_loopback())
+        ip.is_loopback()
+            .then_some(SocketAddr::new(ip, server.address.port))
     })
 }
 

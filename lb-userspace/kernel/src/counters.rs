@@ -92,7 +92,7 @@ impl Counters {
         reasons: &[Reason],
         target: TargetId,
     ) -> io::Result<Counts> {
-        let cpus = nr_cpus().map_err(|(_, error)| error)?;
+        let cpus = nr_cpus().map_err(|(_, error)| error)?.get() as usize;
         let maps = self.current.get();
         let targets = read_first(maps.map("TARGET_COUNTERS")?, cpus, target.0 + 1, |cpus| {
             cpus.iter().fold(TargetCounters::default(), add_counters)
@@ -119,7 +119,7 @@ impl Counters {
     /// # Errors
     /// The map cannot be read.
     pub fn connections(&self, target: TargetId) -> io::Result<Vec<u64>> {
-        let cpus = nr_cpus().map_err(|(_, error)| error)?;
+        let cpus = nr_cpus().map_err(|(_, error)| error)?.get() as usize;
         read_first(
             self.current.get().map("TARGET_COUNTERS")?,
             cpus,

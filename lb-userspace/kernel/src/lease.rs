@@ -57,7 +57,7 @@ impl Lease {
     }
 
     fn set_word(&mut self, index: u32, word: u64) -> Result<(), MapError> {
-        self.stored.set(index, word, 0)?;
+        self.stored.set(index, &word, 0)?;
         self.variables.set(lease_word(index), word)
     }
 }

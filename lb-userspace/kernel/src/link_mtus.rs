@@ -23,7 +23,7 @@ impl LinkMtus {
     /// Stores the MTUs of the NICs with these indexes. An error is only logged.
     pub fn update(&mut self, mtus: &BTreeMap<u32, LinkMtu>) {
         for (index, mtu) in elements(mtus) {
-            if let Err(error) = self.0.set(index, mtu, 0) {
+            if let Err(error) = self.0.set(index, &mtu, 0) {
                 warn!(%error, "cannot store the MTU of an interface");
             }
         }

@@ -30,7 +30,7 @@ impl<K: Pod + Ord, V: Pod + PartialEq> Mirror<K, V> {
         }
         for (key, value) in wanted {
             if self.content.get(&key) != Some(&value) {
-                self.map.insert(key, value, 0)?;
+                self.map.insert(&key, &value, 0)?;
                 self.content.insert(key, value);
             }
         }

@@ -79,7 +79,7 @@ impl PeerTables {
             let tag = ways.deliveries.get(id);
             if tag != self.delivered.get(id) {
                 self.deliveries
-                    .set(id.0, tag.copied().unwrap_or_default(), 0)?;
+                    .set(id.0, &tag.copied().unwrap_or_default(), 0)?;
             }
         }
         self.delivered = ways.deliveries;

@@ -252,7 +252,7 @@ impl lb_http::Lease for RequestLease {
         if failure != ClientFailure::TurnedAway
             || state
                 .reported_us
-                .fetch_update(Relaxed, Relaxed, is_due)
+                .try_update(Relaxed, Relaxed, is_due)
                 .is_ok()
         {
             self.lender.report(self.lease.assignment.target, failure);

@@ -140,6 +140,9 @@ fn check_raft(args: &ServeArgs) -> anyhow::Result<openraft::Config> {
         election_timeout_max: millis(election_max),
         // Elections are started by `election.rs`.
         enable_elect: false,
+        // Otherwise a follower that has lost entries gets none until the leader changes, but still
+        // reports the role of a replica.
+        allow_log_reversion: Some(true),
         // The default, 200 ms, is too short for a snapshot of a few megabytes. A follower still
         // receives heartbeats while it installs a snapshot.
         install_snapshot_timeout: 30_000,

@@ -144,11 +144,9 @@ fn memory_size(entry: &Entry) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use openraft::entry::FromAppData;
-    use openraft::testing::log_id;
-
     use super::*;
     use crate::kv::{Batch, Command};
+    use crate::store::tests::log_id;
 
     const LOCATION: DiskLocation = DiskLocation {
         segment: 1,
@@ -162,8 +160,8 @@ mod tests {
             value: "v".repeat(value_bytes).into(),
         };
         Entry {
-            log_id: log_id(term, 1, index),
-            ..Entry::from_app_data(Batch::from(vec![command]))
+            log_id: log_id(term, index),
+            payload: EntryPayload::Normal(Batch::from(vec![command])),
         }
     }
 
@@ -176,22 +174,22 @@ mod tests {
         let mut entries = Entries::default();
         (0..10).for_each(|index| entries.push(entry(1, index, 1), None));
         entries.truncate(8);
-        entries.purge(log_id(1, 1, 2));
+        entries.purge(log_id(1, 2));
         assert_eq!(indexes(&entries, ..), [3, 4, 5, 6, 7]);
         assert_eq!(indexes(&entries, 5..7), [5, 6]);
         assert_eq!(indexes(&entries, 0..=3), [3]);
         assert_eq!(indexes(&entries, 8..), [0; 0]);
         assert_eq!(
             (entries.next_index(), entries.last_id()),
-            (8, Some(log_id(1, 1, 7)))
+            (8, Some(log_id(1, 7)))
         );
         // A snapshot can include more entries than the log.
-        entries.purge(log_id(2, 1, 20));
+        entries.purge(log_id(2, 20));
         assert_eq!(
             (entries.next_index(), entries.last_id()),
-            (21, Some(log_id(2, 1, 20)))
+            (21, Some(log_id(2, 20)))
         );
-        entries.purge(log_id(1, 1, 4));
+        entries.purge(log_id(1, 4));
         assert_eq!(entries.next_index(), 21);
     }
 
@@ -204,19 +202,19 @@ mod tests {
         };
         entries.evict();
         assert_eq!(in_memory(&entries), [true; 4]);
-        entries.set_location(log_id(1, 1, 0), LOCATION);
-        entries.set_location(log_id(1, 1, 2), LOCATION);
-        entries.set_location(log_id(9, 1, 1), LOCATION);
+        entries.set_location(log_id(1, 0), LOCATION);
+        entries.set_location(log_id(1, 2), LOCATION);
+        entries.set_location(log_id(9, 1), LOCATION);
         entries.evict();
         assert_eq!(in_memory(&entries), [false, true, true, true]);
-        entries.set_location(log_id(1, 1, 1), LOCATION);
+        entries.set_location(log_id(1, 1), LOCATION);
         entries.evict();
         assert_eq!(in_memory(&entries), [false, false, false, true]);
         entries.truncate(1);
         entries.push(entry(2, 1, 1), None);
         entries.evict();
         assert_eq!(in_memory(&entries), [false, true]);
-        entries.purge(log_id(2, 1, 1));
+        entries.purge(log_id(2, 1));
         assert_eq!(entries.memory_bytes, 0);
     }
 }

@@ -417,7 +417,7 @@ fn encode_frame(records: &[Record]) -> io::Result<EncodedFrame> {
     let mut entries = Vec::new();
     for record in records {
         let start = frame.len();
-        postcard::to_io(record, &mut frame).map_err(io::Error::other)?;
+        postcard::to_extend(record, &mut frame).map_err(io::Error::other)?;
         if let Record::Entry(entry) = record {
             entries.push((entry.log_id, start..frame.len()));
         }

@@ -3,11 +3,10 @@
 //! A separate thread writes and syncs. All records that are queued during a write go into its next
 //! frame.
 //!
-//! openraft 0.9 awaits each append before it does anything else. So an append reports success
-//! immediately, and only the code that needs durable entries waits for the disk. A follower waits
-//! before it acknowledges entries ([`crate::rpc`]), and a leader waits before it counts a
-//! follower's acknowledgement together with its own copy ([`crate::network`]). As a result, the
-//! leader and its followers write in parallel, and openraft's core task never waits for a disk.
+//! An append reports success immediately, and only the code that needs durable entries waits for
+//! the disk. A follower waits before it acknowledges entries ([`crate::rpc`]), and a leader waits
+//! before it counts a follower's acknowledgement together with its own copy ([`crate::network`]). As
+//! a result, the leader and its followers write in parallel.
 //!
 //! ADR 0025 explains why this is safe. The condition is that a leader which restarts does not
 //! resume leadership in the same term.
@@ -19,8 +18,8 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{AnyError, EntryPayload, LogState, OptionalSend, RaftLogReader, StorageIOError};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{EntryPayload, LogIdOptionExt, LogState, OptionalSend, RaftLogReader};
 use parking_lot::{Condvar, Mutex};
 use thiserror::Error;
 use tokio::sync::watch;
@@ -29,7 +28,7 @@ use super::disk::Disk;
 use super::entries::{DiskLocation, Entries};
 use super::journal::{self, Journal, Record};
 use super::voters::Voters;
-use crate::cluster::{Entry, KvCluster, LogId, NodeId, StorageError, Vote};
+use crate::cluster::{Entry, KvCluster, LogId, NodeId, Vote};
 
 /// Maximum length of the entries in one AppendEntries message. A longer entry is sent alone.
 const READ_BYTES_MAX: usize = 256 << 10;
@@ -301,39 +300,36 @@ impl Shared {
 /// Returns the vote with which a node continues after a restart. If the node was the leader, its
 /// vote is no longer committed, so it has to win a new election.
 ///
-/// Otherwise openraft 0.9 would continue to lead in the same term, although the log may lack
-/// entries that this node sent to others in that term.
+/// The log may lack entries that this node sent to others in that term. With a committed vote,
+/// openraft would start an election at once, without the pre-vote of [`crate::election`].
 fn vote_after_restart(vote: Vote, node: NodeId) -> Vote {
-    let voted_for = vote.leader_id.voted_for();
-    match voted_for == Some(node) {
+    match vote.leader_id.voted_for == node {
         true => Vote::new(vote.leader_id.term, node),
         false => vote,
     }
 }
 
 impl RaftLogReader<KvCluster> for LogStore {
-    async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, StorageError>
+    async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         self.read(range, usize::MAX)
-            .map_err(|error| StorageIOError::read_logs(&error).into())
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, StorageError> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.vote())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.read(start..end, READ_BYTES_MAX)
-            .map_err(|error| StorageIOError::read_logs(&error).into())
     }
 }
 
 impl RaftLogStorage<KvCluster> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<KvCluster>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<KvCluster>> {
         let state = self.shared().state.lock();
         Ok(LogState {
             last_purged_log_id: state.entries.purged(),
@@ -345,32 +341,23 @@ impl RaftLogStorage<KvCluster> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let queued = self.change([Record::Vote(*vote)], |state| state.vote = Some(*vote));
-        let result = self.wait_durable(queued).await;
-        result.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)).into())
+        self.wait_durable(queued).await.map_err(io::Error::other)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.vote())
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut state = self.shared().state.lock();
         state.committed = committed;
         state.committed_unsaved = true;
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.shared().state.lock().committed)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<KvCluster>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<KvCluster>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -390,31 +377,28 @@ impl RaftLogStorage<KvCluster> for LogStore {
         // A leader usually waits for its disk when a follower acknowledges the entries. A single
         // voter needs no acknowledgement, so it must wait here.
         if self.shared().voters.may_be_single_voter() {
-            self.wait_durable(queued).await.map_err(write_logs_error)?;
+            self.wait_durable(queued).await.map_err(io::Error::other)?;
         }
         // A previous write error stops the node here.
         if let Err(error) = &*self.shared().durable.borrow() {
-            return Err(write_logs_error(error.clone()));
+            return Err(io::Error::other(error.clone()));
         }
-        callback.log_io_completed(Ok(()));
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, first_removed: LogId) -> Result<(), StorageError> {
-        self.shared().voters.truncate(first_removed.index);
-        let queued = self.change([Record::Truncated(first_removed.index)], |state| {
-            state.entries.truncate(first_removed.index);
+    async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
+        let first_removed = last_kept.next_index();
+        self.shared().voters.truncate(first_removed);
+        let queued = self.change([Record::Truncated(first_removed)], |state| {
+            state.entries.truncate(first_removed);
         });
-        self.wait_durable(queued).await.map_err(write_logs_error)
+        self.wait_durable(queued).await.map_err(io::Error::other)
     }
 
-    async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         self.shared().voters.purge(upto.index);
         self.change([Record::Purged(upto)], |state| state.entries.purge(upto));
         Ok(())
     }
-}
-
-fn write_logs_error(error: LogWriteError) -> StorageError {
-    StorageIOError::write_logs(AnyError::new(&error)).into()
 }

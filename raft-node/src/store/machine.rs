@@ -4,20 +4,20 @@
 //! `apply` does no IO. After a crash, the state is rebuilt from the snapshot and the log. A log may
 //! be purged only after the snapshot that includes it is durable.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::storage::RaftStateMachine;
-use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::voters::Voters;
 use super::{damaged, snapshot};
-use crate::cluster::{
-    Entry, KvCluster, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership,
-};
+use crate::cluster::{Entry, KvCluster, LogId, Snapshot, SnapshotMeta, StoredMembership};
 use crate::kv::{Kv, Outcomes};
 
 /// The state after the last applied entry.
@@ -106,7 +106,7 @@ impl StateMachine {
     }
 
     /// Replaces the snapshot on disk, unless it is newer than `snapshot`.
-    pub(super) fn save_snapshot(&self, snapshot: &Snapshot) -> std::io::Result<()> {
+    pub(super) fn save_snapshot(&self, snapshot: &Snapshot) -> io::Result<()> {
         let mut stored = self.shared.stored.lock();
         if stored
             .as_ref()
@@ -121,7 +121,9 @@ impl StateMachine {
 }
 
 impl RaftSnapshotBuilder<KvCluster> for StateMachine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
+    type SnapshotData = Bytes;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let applied = self.read(Applied::clone);
         let machine = self.clone();
         run_blocking(move || {
@@ -129,53 +131,44 @@ impl RaftSnapshotBuilder<KvCluster> for StateMachine {
             let meta = SnapshotMeta {
                 last_log_id: applied.last,
                 last_membership: applied.membership,
-                snapshot_id: snapshot_id(applied.last, &data),
             };
             let snapshot = Snapshot {
                 meta,
-                snapshot: Box::new(data),
+                snapshot: data,
             };
             machine.save_snapshot(&snapshot)?;
             Ok(snapshot)
         })
         .await
-        .map_err(|error| StorageIOError::write_snapshot(None, error).into())
     }
 }
 
 impl RaftStateMachine<KvCluster> for StateMachine {
+    type SnapshotData = Bytes;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok(self.read(|applied| (applied.last, applied.membership.clone())))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcomes>, StorageError>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<KvCluster>>> + Unpin + OptionalSend,
     {
-        Ok(self.update(|applied| {
-            entries
-                .into_iter()
-                .map(|entry| apply_entry(applied, entry))
-                .collect()
-        }))
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let outcomes = self.update(|applied| apply_entry(applied, entry));
+            if let Some(responder) = responder {
+                responder.send(outcomes);
+            }
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Bytes>, StorageError> {
-        Ok(Box::new(Bytes::new()))
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Bytes>,
-    ) -> Result<(), StorageError> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
         let machine = self.clone();
         let received = Snapshot {
             meta: meta.clone(),
@@ -186,18 +179,15 @@ impl RaftStateMachine<KvCluster> for StateMachine {
             machine.save_snapshot(&received)?;
             Ok(restored)
         })
-        .await
-        .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), error))?;
+        .await?;
         record_voters(&self.shared.voters, &restored.membership);
         self.update(|applied| *applied = restored);
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let directory = self.shared.directory.clone();
-        run_blocking(move || snapshot::load(&directory))
-            .await
-            .map_err(|error| StorageIOError::read_snapshot(None, error).into())
+        run_blocking(move || snapshot::load(&directory)).await
     }
 }
 
@@ -227,23 +217,11 @@ fn restore(snapshot: &Snapshot) -> Result<Applied, serde_json::Error> {
     })
 }
 
-/// Returns the id of a snapshot. It is the same on all nodes that have the same state at the same
-/// entry.
-fn snapshot_id(last: Option<LogId>, data: &[u8]) -> String {
-    let position = AppliedPosition::from(last);
-    format!(
-        "{}-{}-{:08x}",
-        position.term,
-        position.index,
-        crc32fast::hash(data)
-    )
-}
-
 /// Runs file operations in a thread for blocking work.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
-) -> Result<T, AnyError> {
+) -> io::Result<T> {
     let result = tokio::task::spawn_blocking(work).await;
     let result = result.map_err(anyhow::Error::from).flatten();
-    result.map_err(|error| AnyError::error(format!("{error:#}")))
+    result.map_err(|error| io::Error::other(format!("{error:#}")))
 }

@@ -58,7 +58,7 @@ pub(super) fn load(directory: &Path) -> anyhow::Result<Option<Snapshot>> {
         .map_err(|error| damage_error(&error.to_string()))?;
     Ok(Some(Snapshot {
         meta,
-        snapshot: Box::new(data),
+        snapshot: data,
     }))
 }
 

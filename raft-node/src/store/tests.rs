@@ -6,31 +6,32 @@ use std::io;
 use std::sync::{Barrier, Mutex};
 
 use bytes::Bytes;
-use openraft::entry::FromAppData;
+use futures_util::stream;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
-use openraft::testing::{StoreBuilder, Suite, log_id};
-use openraft::{RaftLogReader, RaftSnapshotBuilder};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::disk::Disk;
+use super::journal::Record;
 use super::*;
-use crate::cluster::{Entry, KvCluster, Member, Snapshot, SnapshotMeta, StorageError, Vote};
+use crate::cluster::{Entry, KvCluster, LogId, Member, Snapshot, SnapshotMeta, Vote};
 use crate::kv::{Batch, Command};
 
 struct Builder;
 
 impl StoreBuilder<KvCluster, LogStore, StateMachine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<KvCluster>> {
         let directory = TempDir::new().unwrap();
         let Store { log, state_machine } = open(directory.path(), 1).unwrap();
         Ok((directory, log, state_machine))
     }
 }
 
-#[test]
-fn the_store_passes_the_openraft_test_suite() {
-    Suite::test_all(Builder).unwrap();
+#[tokio::test]
+async fn the_store_passes_the_openraft_test_suite() {
+    Suite::test_all(Builder).await.unwrap();
 }
 
 /// A disk in memory. A power cut loses all data that was not synced.
@@ -110,7 +111,10 @@ impl TestDisk {
         let configuration = BTreeSet::from([1, 2, 3]);
         let members = configuration.iter().map(|&id| (id, Member::default()));
         let members: BTreeMap<_, _> = members.collect();
-        voters.record(0, &openraft::Membership::new(vec![configuration], members));
+        voters.record(
+            0,
+            &openraft::Membership::new(vec![configuration], members).unwrap(),
+        );
         LogStore::open(Arc::new(self.clone()), 1, voters).unwrap()
     }
 
@@ -201,6 +205,10 @@ impl Disk for TestDisk {
     }
 }
 
+pub(super) fn log_id(term: u64, index: u64) -> LogId {
+    LogId::new(term.into(), index)
+}
+
 fn entry(term: u64, index: u64) -> Entry {
     sized_entry(term, index, 1)
 }
@@ -211,8 +219,8 @@ fn sized_entry(term: u64, index: u64, value_bytes: usize) -> Entry {
         value: "v".repeat(value_bytes).into(),
     };
     Entry {
-        log_id: log_id(term, 1, index),
-        ..Entry::from_app_data(Batch::from(vec![command]))
+        log_id: log_id(term, index),
+        payload: EntryPayload::Normal(Batch::from(vec![command])),
     }
 }
 
@@ -246,13 +254,13 @@ async fn durable_data_survives_a_power_cut() {
         assert_eq!(entries.len() as u64, index + 1, "all earlier entries");
     }
 
-    log.truncate(log_id(3, 1, 15)).await.unwrap();
-    log.purge(log_id(3, 1, 4)).await.unwrap();
+    log.truncate_after(Some(log_id(3, 14))).await.unwrap();
+    log.purge(log_id(3, 4)).await.unwrap();
     append(&mut log, [entry(4, 15)]).await;
     let mut reopened = disk.after_power_cut(|| false).open();
     let state = reopened.get_log_state().await.unwrap();
-    assert_eq!(state.last_purged_log_id, Some(log_id(3, 1, 4)));
-    assert_eq!(state.last_log_id, Some(log_id(4, 1, 15)));
+    assert_eq!(state.last_purged_log_id, Some(log_id(3, 4)));
+    assert_eq!(state.last_log_id, Some(log_id(4, 15)));
     assert_eq!(entries_of(&mut reopened).await.len(), 11);
     assert_eq!(reopened.vote(), Some(vote));
 }
@@ -279,10 +287,10 @@ async fn an_append_waits_for_the_disk_only_in_a_one_voter_cluster() {
         let configuration: BTreeSet<NodeId> = voters.iter().copied().collect();
         let members: BTreeMap<NodeId, Member> =
             voters.iter().map(|&id| (id, Member::default())).collect();
-        let membership = openraft::Membership::new(vec![configuration], members);
+        let membership = openraft::Membership::new(vec![configuration], members).unwrap();
         let first = Entry {
-            log_id: log_id(0, 0, 0),
-            payload: openraft::EntryPayload::Membership(membership),
+            log_id: log_id(0, 0),
+            payload: EntryPayload::Membership(membership),
         };
         append(&mut log, [first]).await;
         if waits {
@@ -329,7 +337,7 @@ async fn the_committed_index_is_saved_with_the_next_write() {
     let disk = TestDisk::default();
     let mut log = disk.open();
     append(&mut log, [entry(1, 0)]).await;
-    log.save_committed(Some(log_id(1, 1, 0))).await.unwrap();
+    log.save_committed(Some(log_id(1, 0))).await.unwrap();
     let syncs_before = disk.syncs();
     let committed = async || {
         disk.after_power_cut(|| false)
@@ -341,7 +349,7 @@ async fn the_committed_index_is_saved_with_the_next_write() {
     assert_eq!(committed().await, None);
     log.flush().await.unwrap();
     assert_eq!(disk.syncs() - syncs_before, 1);
-    assert_eq!(committed().await, Some(log_id(1, 1, 0)));
+    assert_eq!(committed().await, Some(log_id(1, 0)));
 }
 
 #[tokio::test]
@@ -383,7 +391,7 @@ async fn a_log_of_many_segments_is_read_back_and_shrinks_when_it_is_purged() {
     let mut log = open();
     assert!(entries_of(&mut log).await == expected, "after a restart");
 
-    log.purge(log_id(7, 1, 40)).await.unwrap();
+    log.purge(log_id(7, 40)).await.unwrap();
     for index in 50..70 {
         append(&mut log, [large(index)]).await;
     }
@@ -393,10 +401,10 @@ async fn a_log_of_many_segments_is_read_back_and_shrinks_when_it_is_purged() {
     assert_eq!(log.vote(), Some(vote), "the vote from the first segment");
     assert!(entries_of(&mut log).await == (41..70).map(large).collect::<Vec<_>>());
     let state = log.get_log_state().await.unwrap();
-    assert_eq!(state.last_purged_log_id, Some(log_id(7, 1, 40)));
+    assert_eq!(state.last_purged_log_id, Some(log_id(7, 40)));
 
     // A snapshot from the leader can include entries that this log does not have.
-    log.purge(log_id(8, 2, 99)).await.unwrap();
+    log.purge(log_id(8, 99)).await.unwrap();
     append(&mut log, [entry(8, 100)]).await;
     drop(log);
     assert_eq!(entries_of(&mut open()).await, [entry(8, 100)]);
@@ -505,7 +513,9 @@ async fn a_snapshot_is_loaded_after_a_restart() {
         ..
     } = open(directory.path(), 1).unwrap();
     machine
-        .apply((1..=5).map(|index| entry(2, index)))
+        .apply(stream::iter(
+            (1..=5).map(|index| Ok((entry(2, index), None))),
+        ))
         .await
         .unwrap();
     let snapshot = machine
@@ -515,7 +525,10 @@ async fn a_snapshot_is_loaded_after_a_restart() {
         .await
         .unwrap();
     // This entry is not in the snapshot.
-    machine.apply([entry(2, 6)]).await.unwrap();
+    machine
+        .apply(stream::iter([Ok((entry(2, 6), None))]))
+        .await
+        .unwrap();
     drop(machine);
     fs::write(directory.path().join("snapshot.unfinished"), "half a snap").unwrap();
 
@@ -535,16 +548,98 @@ async fn a_snapshot_is_loaded_after_a_restart() {
     );
 }
 
+/// The data directory of a single node, written with openraft 0.9 and postcard 1.
+/// The node ran with `--snapshot-every 4`, stored `k1` to `k6` and `ключ`, and deleted `k1`. The
+/// zeros at the end of the segment were removed.
+mod old_files {
+    pub const SEGMENT: &[u8] = include_bytes!("written-with-openraft-0.9/log-0000000001");
+    pub const LOG_END: &[u8] = include_bytes!("written-with-openraft-0.9/log.end");
+    pub const SNAPSHOT: &[u8] = include_bytes!("written-with-openraft-0.9/snapshot");
+}
+
+#[tokio::test]
+async fn a_directory_written_with_openraft_0_9_is_opened_with_all_data() {
+    let directory = TempDir::new().unwrap();
+    for (name, content) in [
+        ("log-0000000001", old_files::SEGMENT),
+        ("log.end", old_files::LOG_END),
+        ("snapshot", old_files::SNAPSHOT),
+    ] {
+        fs::write(directory.path().join(name), content).unwrap();
+    }
+    let Store {
+        mut log,
+        state_machine: mut machine,
+    } = open(directory.path(), 1).unwrap();
+    assert_eq!(log.vote(), Some(Vote::new(1, 1)));
+    assert_eq!(log.purged_log_id(), Some(log_id(1, 3)));
+    assert_eq!(log.read_committed().await.unwrap(), Some(log_id(1, 9)));
+    let (last, membership) = machine.applied_state().await.unwrap();
+    assert_eq!(last, Some(log_id(1, 7)));
+    assert_eq!(*membership.log_id(), Some(log_id(0, 0)));
+    assert_eq!(membership.voter_ids().collect::<Vec<_>>(), [1]);
+    let member = membership.get_node(&1).unwrap();
+    assert_eq!(member.api.to_string(), "127.0.0.71:8081");
+
+    let entries = entries_of(&mut log).await;
+    let ids: Vec<LogId> = entries.iter().map(|entry| entry.log_id).collect();
+    assert_eq!(ids, [4, 5, 6, 7, 8, 9].map(|index| log_id(1, index)));
+    let after_snapshot = entries.into_iter().skip(4).map(|entry| Ok((entry, None)));
+    machine.apply(stream::iter(after_snapshot)).await.unwrap();
+    assert_eq!(
+        machine.read(|applied| serde_json::to_string(&applied.kv).unwrap()),
+        r#"{"k2":"v2","k3":"v3","k4":"v4","k5":"v5","k6":"v6","ключ":"last"}"#
+    );
+}
+
+#[test]
+fn records_have_the_same_bytes_as_with_openraft_0_9() {
+    let scan = frame::scan(old_files::SEGMENT, b"raft-node log 2\n".len(), None).unwrap();
+    let mut kinds = BTreeSet::new();
+    for body in scan.bodies {
+        let mut bytes = &old_files::SEGMENT[body];
+        while !bytes.is_empty() {
+            let (record, rest): (Record, _) = postcard::take_from_bytes(bytes).unwrap();
+            let stored = &bytes[..bytes.len() - rest.len()];
+            assert_eq!(postcard::to_vec(&record).unwrap(), stored, "{record:?}");
+            kinds.insert(match record {
+                Record::Owner(_) => "owner",
+                Record::Vote(_) => "vote",
+                Record::Committed(_) => "committed",
+                Record::Purged(_) => "purged",
+                Record::Truncated(_) => "truncated",
+                Record::Entry(entry) => match entry.payload {
+                    EntryPayload::Blank => "blank",
+                    EntryPayload::Normal(_) => "normal",
+                    EntryPayload::Membership(_) => "membership",
+                },
+            });
+            bytes = rest;
+        }
+    }
+    // A single node never truncates its log. That record contains no type of openraft.
+    let expected = [
+        "blank",
+        "committed",
+        "membership",
+        "normal",
+        "owner",
+        "purged",
+        "vote",
+    ];
+    assert_eq!(kinds, BTreeSet::from(expected));
+}
+
 #[tokio::test]
 async fn an_older_snapshot_does_not_replace_a_newer_one() {
     let directory = TempDir::new().unwrap();
     let Store { state_machine, .. } = open(directory.path(), 1).unwrap();
     let snapshot_up_to = |index| Snapshot {
         meta: SnapshotMeta {
-            last_log_id: Some(log_id(1, 1, index)),
+            last_log_id: Some(log_id(1, index)),
             ..Default::default()
         },
-        snapshot: Box::new(Bytes::from_static(b"{}")),
+        snapshot: Bytes::from_static(b"{}"),
     };
     for (stored, expected) in [(5, 5), (9, 9), (7, 9), (9, 9), (10, 10)] {
         state_machine
@@ -561,8 +656,8 @@ proptest! {
     fn a_snapshot_with_one_flipped_bit_never_loads(position in 0usize..10_000, bit in 0u8..8) {
         let directory = TempDir::new().unwrap();
         let snapshot = Snapshot {
-            meta: SnapshotMeta { last_log_id: Some(log_id(4, 1, 77)), ..Default::default() },
-            snapshot: Box::new(Bytes::from_static(b"{\"a\":\"b\"}")),
+            meta: SnapshotMeta { last_log_id: Some(log_id(4, 77)), ..Default::default() },
+            snapshot: Bytes::from_static(b"{\"a\":\"b\"}"),
         };
         snapshot::save(directory.path(), &snapshot).unwrap();
         let file = directory.path().join("snapshot");

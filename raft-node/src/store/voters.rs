@@ -67,7 +67,7 @@ mod tests {
             .flatten()
             .map(|&id| (id, Member::default()))
             .collect();
-        Membership::new(configs, nodes)
+        Membership::new(configs, nodes).unwrap()
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! How a new cluster is created.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_node_of_a_new_cluster_does_not_depose_the_leader() {
@@ -37,4 +37,28 @@ async fn a_single_node_forms_a_cluster() {
     cluster.start(1);
     assert_eq!(cluster.leader().await, 1);
     assert_eq!(cluster.get(api, "/kv/k").await.unwrap().status, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_restarts_without_its_data_gets_a_copy_from_the_leader() {
+    let mut cluster = Cluster::without_elections(3, &[]).await;
+    let leader = cluster.leader().await;
+    let replica = cluster.others(leader)[0];
+    let body = serde_json::json!({"key": "k", "value": "v"});
+    let written = cluster
+        .post(cluster.members[&leader].api, "/kv", body)
+        .await;
+    assert_eq!(written.unwrap().status, 200);
+    let has_key = async |cluster: &Cluster| {
+        let (_, body) = cluster.probe(replica, "/health/detailed").await?;
+        (body["keys"] == 1).then_some(())
+    };
+    eventually("the replica has the key", async || has_key(&cluster).await).await;
+    cluster.kill(replica);
+    std::fs::remove_dir_all(cluster.data(replica)).unwrap();
+    cluster.start(replica);
+    eventually("the replica has the key again", async || {
+        has_key(&cluster).await
+    })
+    .await;
 }

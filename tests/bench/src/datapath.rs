@@ -5,6 +5,7 @@
 //! packet. The harness restores the headers before each round, so that no round gets the output of
 //! the previous round.
 
+use std::ffi::CString;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
@@ -224,13 +225,13 @@ impl<A: BenchFamily> DataPath<A> {
             let address = if from_server { destination } else { source };
             let order = Order::Sequence(PORTS);
             let round = round(frame, 0, order, from_server, (address, FIRST_PORT));
-            self.round.set(index, round, 0)?;
+            self.round.set(index, &round, 0)?;
         }
         for index in 0..(PACKETS_MAX * TIME_STEPS) as u32 {
-            self.times.set(index, 0, 0)?;
+            self.times.set(index, &0, 0)?;
         }
         let connection = [CONNECTION.len() as u64, caches.lines(), 0, 0];
-        self.connection.set(0, connection, 0)?;
+        self.connection.set(0, &connection, 0)?;
         let before = self.verdict_counts()?;
         let frame = CONNECTION[0].frame::<A>();
         // The time of a packet is stored when the next one begins.
@@ -305,7 +306,7 @@ impl<A: BenchFamily> DataPath<A> {
             .with_context(|| format!("no program `{name}`"))?
             .try_into()?;
         program
-            .attach(interface, mode)
+            .attach(&CString::new(interface)?, mode)
             .with_context(|| format!("cannot attach {name} to {interface}"))?;
         Ok(())
     }
@@ -409,7 +410,7 @@ impl<A: BenchFamily> DataPath<A> {
         };
         let first = (first, FIRST_PORT);
         let round = round(packets.frame::<A>(), state, order, at_destination, first);
-        self.round.set(0, round, 0)?;
+        self.round.set(0, &round, 0)?;
         Ok(())
     }
 

@@ -154,7 +154,7 @@ impl FullTable {
         let connections = connections + self.connections;
         self.load.set(
             target,
-            Load {
+            &Load {
                 connections,
                 handshake_time_us,
             },
@@ -164,14 +164,14 @@ impl FullTable {
         let connections = total_load.connections + self.connections;
         self.load.set(
             0,
-            Load {
+            &Load {
                 connections,
                 ..total_load
             },
             0,
         )?;
         let connections = self.service_load.get(&service, 0)? + self.connections;
-        self.service_load.set(service, connections, 0)?;
+        self.service_load.set(service, &connections, 0)?;
         for (key, flow) in copies(self.pair, self.connections) {
             if key == self.pair[1].0 {
                 // This copy has the same reply key as the closed real connection. Remove the real

@@ -2,6 +2,7 @@
 //! the client and the server, and only changes their MAC addresses: its cost is that of the
 //! additional link and of the hook itself. The other also translates the IP addresses.
 
+use std::ffi::CString;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, Result, bail};
@@ -38,8 +39,8 @@ impl Relay {
         let mut ebpf = load()?;
         let mut ends: Array<_, [u16; 4]> =
             ebpf.map_mut("ENDS").context("no map ENDS")?.try_into()?;
-        ends.set(0, mac_words(CLIENT), 0)?;
-        ends.set(1, mac_words(SERVER), 0)?;
+        ends.set(0, &mac_words(CLIENT), 0)?;
+        ends.set(1, &mac_words(SERVER), 0)?;
         let name = match hook {
             Hook::Native | Hook::Generic => "bench_relay",
             Hook::Tc => "bench_relay_tc",
@@ -61,7 +62,7 @@ impl Relay {
         ];
         let mut ebpf = load()?;
         let map = ebpf.map_mut("REWRITES").context("no map REWRITES")?;
-        Array::<_, [[u8; 26]; 2]>::try_from(map)?.set(0, directions, 0)?;
+        Array::<_, [[u8; 26]; 2]>::try_from(map)?.set(0, &directions, 0)?;
         let program = ebpf.program_mut("bench_rewrite_tc");
         let program = program.context("no program that rewrites")?;
         lab.balancer().enter(|| attach(program, Hook::Tc))?;
@@ -98,11 +99,11 @@ fn attach(program: &mut Program, hook: Hook) -> Result<()> {
                 Hook::Native => XdpMode::Driver,
                 Hook::Generic | Hook::Tc => XdpMode::Skb,
             };
-            program.attach(NIC, mode)?;
+            program.attach(&CString::new(NIC)?, mode)?;
         }
         (Program::SchedClassifier(program), Hook::Tc) => {
             program.load()?;
-            program.attach(NIC, TcAttachType::Ingress)?;
+            program.attach(&CString::new(NIC)?, TcAttachType::Ingress)?;
         }
         (_, hook) => bail!("no relay for {}", hook.name()),
     }

@@ -137,7 +137,7 @@ fn enable_big_tcp(host: &Namespace) {
         let (nics, handle) = (Nics::read().await.unwrap(), connect().unwrap());
         let is_veth = |nic: &Nic| nic.is_ethernet && nic.lower.is_empty();
         for (&index, _) in nics.0.iter().filter(|(_, nic)| is_veth(nic)) {
-            let mut link = LinkUnspec::new_with_index(index).build();
+            let mut link = LinkUnspec::new_with_ifindex(index).build();
             link.attributes = vec![GsoMaxSize(PACKET_BYTES), GsoIpv4MaxSize(PACKET_BYTES)];
             handle.link().set(link).execute().await.unwrap();
         }

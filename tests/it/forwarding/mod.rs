@@ -1,6 +1,7 @@
 //! How packets are forwarded: hooks, modes, address families, MTUs, resets and expiry.
 
 mod big_tcp;
+mod changing_links;
 mod dsr;
 mod endurance;
 mod expiry;

@@ -105,10 +105,8 @@ fn packet(from: IpAddr, to: IpAddr, protocol: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 fn sum_of_words(bytes: &[u8]) -> u32 {
-    let pairs = bytes.chunks_exact(2);
-    pairs
-        .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])))
-        .sum()
+    let pairs = bytes.as_chunks().0.iter();
+    pairs.map(|&pair| u32::from(u16::from_be_bytes(pair))).sum()
 }
 
 /// Folds `sum` to 16 bits and returns its one's complement, as for an Internet checksum.

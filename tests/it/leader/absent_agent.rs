@@ -23,7 +23,7 @@ fn end_lease(site: &Site) {
     let open = |name| Map::Array(MapData::from_pin(pins.join(name)).unwrap());
     let mut stored: Array<_, u64> = open("LEASE").try_into().unwrap();
     assert_ne!(stored.get(&lease::END, 0).unwrap(), 0);
-    stored.set(lease::END, 1, 0).unwrap();
+    stored.set(lease::END, &1, 0).unwrap();
     let mut variables = Variables::try_from(open("VARIABLES")).unwrap();
     variables.set(lease_word(lease::END), 1).unwrap();
 }

@@ -26,7 +26,7 @@ pub fn fill_all_cells(pins: &Path) {
     let mut used_cell = Cell::default();
     used_cell[..8].copy_from_slice(&(u64::MAX - 1).to_ne_bytes());
     for index in 0..cells.len() {
-        cells.set(index, used_cell, 0).unwrap();
+        cells.set(index, &used_cell, 0).unwrap();
     }
 }
 
@@ -38,7 +38,7 @@ pub fn remove_cells(pins: &Path) {
         let (cookie, rest) = cell.split_first_chunk().unwrap();
         let (cookie, entry) = (u64::from_ne_bytes(*cookie), rest.first_chunk().unwrap());
         if cookie != 0 {
-            sockets.insert(cookie, entry, 0).unwrap();
+            sockets.insert(&cookie, entry, 0).unwrap();
         }
     }
     for name in ["SOCKET_CELLS_V4", "SOCKET_CELLS_V6"] {

@@ -75,7 +75,7 @@ fn one_cluster_needs_little_memory() {
     site.wait_for_queue();
     let (maps, peak) = site.memory();
     // The tables of connections take 29 MiB, and the copies of SYNs grow with the number of CPUs.
-    let cpus = aya::util::nr_cpus().unwrap() as u64;
+    let cpus = u64::from(aya::util::nr_cpus().unwrap().get());
     assert!(
         (29 * MIB..40 * MIB + cpus * MIB / 2).contains(&maps),
         "{maps}"

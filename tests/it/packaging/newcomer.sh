@@ -26,8 +26,6 @@ toolchain=$(basename "$sysroot")
 tar -cC "$sysroot/.." --exclude=share/doc "$toolchain" | tar -xC "$root$home/.rustup/toolchains"
 cp "$(command -v rustup)" "$root$home/.cargo/bin"
 for program in cargo rustc; do ln -s rustup "$root$home/.cargo/bin/$program"; done
-# xtask only uses it if rustup cannot download the sources of `core`.
-! command -v micromamba || cp "$(command -v micromamba)" "$root/usr/local/bin"
 chroot "$root" chown -R newcomer: $home
 
 cd "$root"

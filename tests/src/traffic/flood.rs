@@ -238,10 +238,8 @@ fn unused_ipv6(number: u64) -> Ipv6Addr {
 
 /// Returns the sum of all 16-bit words.
 fn word_sum(bytes: &[u8]) -> u32 {
-    let pairs = bytes.chunks_exact(2);
-    pairs
-        .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])))
-        .sum()
+    let pairs = bytes.as_chunks().0.iter();
+    pairs.map(|&pair| u32::from(u16::from_be_bytes(pair))).sum()
 }
 
 /// Returns the Internet checksum (RFC 1071) for this sum.

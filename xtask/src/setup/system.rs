@@ -60,7 +60,7 @@ impl Manager {
             Self::Apt => {
                 update_package_lists()?;
                 command = apt();
-                // `rustc-web` conflicts with Debian's `rustc`, which only the user may remove.
+                // Only the user may remove a package that conflicts with a new one.
                 command.args(["install", "-qq", "--no-install-recommends", "--no-remove"])
             }
             Self::Dnf => {

@@ -1,27 +1,18 @@
 //! Installs the compiler and the linker for kernel programs: see ADR 6.
 
+use std::fmt;
 use std::process::Command;
-use std::{fmt, fs};
 
-use anyhow::{Result, ensure};
-use lb_toolchain::{
-    Compiler, LINKER_VERSION, LLVM, RUST, linker_directory, output_of, sources_directory,
-};
+use anyhow::{Context as _, Result, ensure};
+use lb_toolchain::{Compiler, LINKER_VERSION, LLVM, RUST, linker_directory};
 
-use super::system::{Manager, update_package_lists};
-use crate::conda;
 use crate::step::{run, step};
-
-/// Debian's compiler, and its `core` for kernel programs.
-pub const COMPILER_PACKAGES: [&str; 2] = ["rustc-web", "libstd-rust-web-dev-bpf"];
 
 /// A way to get a compiler for kernel programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     RustupComponent,
     RustupToolchain,
-    CondaForge,
-    Debian,
 }
 
 impl fmt::Display for Source {
@@ -32,8 +23,6 @@ impl fmt::Display for Source {
                 f,
                 "installing Rust {RUST} with rustup, for the kernel program only"
             ),
-            Self::CondaForge => write!(f, "installing rust-src {RUST} from conda-forge"),
-            Self::Debian => write!(f, "installing Debian's compiler for eBPF"),
         }
     }
 }
@@ -46,27 +35,6 @@ impl Source {
             Self::RustupToolchain => {
                 rustup.args(["toolchain", "install", RUST, "--no-self-update"]);
                 run(rustup.args(["--profile", "minimal", "--component", "rust-src"]))
-            }
-            Self::CondaForge => {
-                // Rename the directory last, so that an existing directory is always complete.
-                let new = sources_directory().with_added_extension("new");
-                let mut create = conda::create_command(&new)?;
-                run(create.arg("--no-deps").arg(format!("rust-src=={RUST}")))?;
-                Ok(fs::rename(new, sources_directory())?)
-            }
-            Self::Debian => {
-                update_package_lists()?;
-                let mut query = Command::new("apt-cache");
-                query.args(["depends", "--recurse", "--important", COMPILER_PACKAGES[0]]);
-                let packages = output_of(&mut query).unwrap_or_default();
-                ensure!(
-                    packages
-                        .lines()
-                        .any(|name| name == format!("libllvm{LLVM}")),
-                    "this system has no package {} with LLVM {LLVM}",
-                    COMPILER_PACKAGES[0]
-                );
-                Manager::Apt.install(&COMPILER_PACKAGES)
             }
         }
     }
@@ -89,14 +57,20 @@ pub fn install_compiler(sources: &[Source]) -> Result<()> {
     Ok(())
 }
 
-/// Compiles the linker.
+/// Compiles the linker, with the LLVM of the compiler. Its build script would need a system's LLVM.
 pub fn install_linker() -> Result<()> {
-    // Without this library, the linker would only fail after minutes of compiling.
-    if let Some(compiler) = Compiler::find() {
-        compiler.llvm_library()?;
-    }
+    let compiler = Compiler::find().context("there is no compiler for the kernel program")?;
+    let library = compiler.llvm_library()?;
+    let directory = library.parent().context("LLVM is in no directory")?;
+    let flags = format!(
+        "-Clink-arg={}\x1f-Clink-arg=-Wl,-rpath,{}",
+        library.display(),
+        directory.display()
+    );
     let mut cargo = Command::new("cargo");
     cargo.args(["install", "bpf-linker", "--version", LINKER_VERSION]);
+    cargo.args(["--features", "no-llvm-linking"]);
+    cargo.env("CARGO_ENCODED_RUSTFLAGS", flags);
     // Without optimization, bpf-linker compiles in half the time. It does not run slower, because
     // LLVM does most of the work.
     cargo.args(["--locked", "--debug", "--force", "--quiet", "--root"]);

@@ -118,5 +118,5 @@ fn longest_run(bits: u32) -> u32 {
         starts ^= (starts ^ longer) & opaque(exists.wrapping_neg());
         run |= run << exists;
     }
-    (starts & starts.wrapping_neg()) * run
+    starts.isolate_lowest_one() * run
 }

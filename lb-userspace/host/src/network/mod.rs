@@ -4,6 +4,7 @@
 pub mod conntrack;
 pub mod default_interfaces;
 mod driver;
+pub mod dump;
 pub mod frame_socket;
 pub mod hook;
 pub mod host_checks;

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
 use lb_common::wire::addr::Mac;
 use rtnetlink::packet_route::link::{
@@ -17,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
+use super::dump;
 use super::next_hops::{NetlinkChanges, connect};
 use super::vips::addresses;
 
@@ -110,8 +110,7 @@ impl Nics {
     pub(super) async fn request(handle: &Handle) -> Result<Self, rtnetlink::Error> {
         let mut nics = BTreeMap::new();
         let mut ports = Vec::new();
-        let mut links = std::pin::pin!(handle.link().get().execute());
-        while let Some(link) = links.try_next().await? {
+        for link in dump::whole(|| handle.link().dump().execute()).await? {
             let index = link.header.index;
             let (nic, controller) = parse_link(link);
             ports.extend(controller.map(|controller| (controller, index)));

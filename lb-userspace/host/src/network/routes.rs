@@ -2,19 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
+use rtnetlink::MulticastGroup;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteType,
 };
-use rtnetlink::{MulticastGroup, RouteMessageBuilder};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
+use super::dump;
 use super::next_hops::NetlinkChanges;
 
 /// Longest time for reading the routes. A full routing table of the Internet takes longer: then
@@ -78,11 +80,9 @@ async fn read_routes() -> io::Result<Routes> {
     let mut task = tokio::task::JoinSet::new();
     task.spawn(connection);
     let (mut mtus, mut main) = (RouteMtus::new(), Vec::new());
-    for request in [
-        RouteMessageBuilder::<Ipv4Addr>::new().build(),
-        RouteMessageBuilder::<Ipv6Addr>::new().build(),
-    ] {
-        let mut routes = std::pin::pin!(handle.route().get(request).execute());
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let routes = handle.route().dump().match_family(family).execute();
+        let mut routes = std::pin::pin!(dump::readable(routes));
         while let Some(route) = routes.try_next().await.map_err(io::Error::other)? {
             add_mtu(&mut mtus, &route);
             main.extend(in_main_table(&route));

@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, send};
-use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
+use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, netlink, socket_with};
 
 /// The request for sockets.
@@ -123,10 +123,10 @@ impl DiagSocket {
                 let body = rest
                     .get(HEADER_LENGTH..length)
                     .ok_or(io::ErrorKind::InvalidData)?;
-                match kind {
+                match i32::from(kind) {
                     // A listing that has failed also ends with NLMSG_DONE, which then contains the
                     // error code.
-                    NLMSG_DONE | NLMSG_ERROR => {
+                    libc::NLMSG_DONE | libc::NLMSG_ERROR => {
                         return match u32_at(body, 0).unwrap_or_default() as i32 {
                             0 => Ok(()),
                             error => Err(io::Error::from_raw_os_error(-error)),

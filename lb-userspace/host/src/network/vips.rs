@@ -316,7 +316,7 @@ impl Vips {
         let sysctl_name = self.interface().name.replace('.', "/");
         match error {
             rtnetlink::Error::NetlinkError(error)
-                if vip.is_ipv6() && error.raw_code() == -libc::EACCES =>
+                if vip.is_ipv6() && error.code == -libc::EACCES =>
             {
                 format!(
                     "IPv6 is disabled there; enable it with `sysctl \

@@ -159,7 +159,7 @@ impl NullRoutes {
         // Backwards, so that a null route comes after its exceptions.
         for (&network, &is_null) in wanted.iter().rev() {
             if self.content.get(&network) != Some(&is_null) {
-                self.map.insert(&key(network), u8::from(is_null), 0)?;
+                self.map.insert(&key(network), &u8::from(is_null), 0)?;
                 self.content.insert(network, is_null);
             }
         }

@@ -84,7 +84,7 @@ async fn set(index: u32, is_enabled: bool) -> io::Result<()> {
     let header = [8, IPV4_DEVCONF_ACCEPT_LOCAL].map(u16::to_ne_bytes);
     let setting = [header.as_flattened(), &u32::from(is_enabled).to_ne_bytes()].concat();
     let setting = AfSpecInet::Other(DefaultNla::new(IFLA_INET_CONF | NLA_F_NESTED, setting));
-    let mut message = LinkUnspec::new_with_index(index).build();
+    let mut message = LinkUnspec::new_with_ifindex(index).build();
     let family = AfSpecUnspec::Inet(vec![setting]);
     message
         .attributes

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use aya::Ebpf;
 use aya::programs::links::{FdLink, PinnedLink};
-use aya::programs::tc::{SchedClassifierLink, TcAttachOptions};
+use aya::programs::tc::{SchedClassifierLink, TcAttach};
 use aya::programs::xdp::XdpLink;
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType, Xdp, XdpMode};
 use lb_config::Hook;
@@ -340,16 +340,16 @@ impl Program<'_> {
                     Hook::XdpGeneric => XdpMode::Skb,
                     _ => XdpMode::Driver,
                 };
-                let id = program.attach_to_if_index(interface.index, mode)?;
+                let id = program.attach(interface.index, mode)?;
                 FdLink::try_from(program.take_link(id)?).map_err(wrong_link_type)
             }
             Self::Tc(program, direction) => {
-                let order = TcAttachOptions::TcxOrder(LinkOrder::first());
-                let direction = match direction {
+                let attach_type = match direction {
                     TcDirection::Ingress => TcAttachType::Ingress,
                     TcDirection::Egress => TcAttachType::Egress,
                 };
-                let id = program.attach_with_options(&interface.name, direction, order)?;
+                let order = LinkOrder::first();
+                let id = program.attach(interface.index, TcAttach::Tcx { attach_type, order })?;
                 FdLink::try_from(program.take_link(id)?).map_err(wrong_link_type)
             }
         }

@@ -130,7 +130,7 @@ pub(crate) fn pins_with_prefix(
 /// with a tcx link.
 pub(super) async fn attached_programs(nic: u32) -> io::Result<BTreeSet<u32>> {
     let handle = connect()?;
-    let mut links = std::pin::pin!(handle.link().get().match_index(nic).execute());
+    let mut links = std::pin::pin!(handle.link().dump().match_ifindex(nic).execute());
     let link = links.try_next().await.map_err(io::Error::other)?;
     let attributes = link.into_iter().flat_map(|link| link.attributes);
     let xdp = attributes.filter_map(|attribute| match attribute {

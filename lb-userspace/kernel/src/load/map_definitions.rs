@@ -1,5 +1,5 @@
-//! Compares pinned maps with the definitions in the kernel object, because aya adopts any map that
-//! is pinned under the right name.
+//! Compares pinned maps with the definitions in the kernel object, before anything is changed. The
+//! error names all differences, and says what to do.
 //!
 //! `MAPS_VERSION` has to be changed whenever the definition of a map changes. This check detects
 //! cases in which that was forgotten.

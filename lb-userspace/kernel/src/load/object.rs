@@ -24,7 +24,8 @@ use tracing::warn;
 use super::attach::{AttachContext, AttachPoint};
 use super::needs::Needs;
 use super::pinned_maps::{
-    adopted_names, discarded_names, per_agent_names, pinned_size, remove_pin, waiting_client_names,
+    adopted_names, discarded_names, per_agent_names, pinned_size, remove_pin, use_pin,
+    waiting_client_names,
 };
 use super::resize::{self, Resize};
 use super::settings::Settings;
@@ -85,7 +86,7 @@ pub(super) fn load(
         loader.map_max_entries(name, entries);
     }
     for name in &pinned {
-        loader.map_pin_path(name, resize.pin(name));
+        use_pin(&mut loader, name, resize.pin(name))?;
     }
     let object =
         settings.object(|name| is_wanted(name) || name == AttachPoint::Egress.program())?;

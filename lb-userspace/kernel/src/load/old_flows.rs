@@ -1,13 +1,17 @@
 //! Maps of older releases, where FLOWS and PENDING were hash maps. Connections stay in the old maps
 //! until they end: the programs and the agent search both tables.
 
+use std::mem::offset_of;
 use std::path::Path;
 
 use aya::maps::{HashMap, Map, MapInfo};
+use aya_obj::maps::bpf_map_def;
 use lb_common::tables::flow::{Flow, FlowKey};
 use lb_common::tables::flow_buckets::FlowBucket;
 use lb_common::tables::flow_table::FlowTable;
 use lb_common::wire::addr::{Ipv4, Ipv6};
+use object::read::elf::ElfFile64;
+use object::{Endianness, Object as _, ObjectSection as _, ObjectSymbol as _};
 
 use super::OpenError;
 use super::pinned_maps::{open_pinned_map, remove_pin};
@@ -21,6 +25,18 @@ pub(super) const BARE_BUCKET_SIZE: u32 = size_of::<FlowBucket<Ipv6>>() as u32;
 pub(super) fn has_bare_buckets(pins: &Path) -> bool {
     let map = MapInfo::from_pin(pins.join(Ipv6::FLOW_LINES));
     map.is_ok_and(|map| map.value_size() == BARE_BUCKET_SIZE)
+}
+
+/// Changes the definition of that table in the kernel object to elements of [`BARE_BUCKET_SIZE`]. aya
+/// refuses a pinned map that differs from its definition, and has no setting for this size.
+pub(super) fn define_bare_buckets(object: &mut [u8]) -> Option<()> {
+    let elf = ElfFile64::<Endianness>::parse(&*object).ok()?;
+    let symbol = elf.symbol_by_name(Ipv6::FLOW_LINES)?;
+    let section = elf.section_by_index(symbol.section_index()?).ok()?;
+    let definition = (section.file_range()?.0 + symbol.address()) as usize;
+    let field = object.get_mut(definition + offset_of!(bpf_map_def, value_size)..)?;
+    *field.first_chunk_mut()? = BARE_BUCKET_SIZE.to_ne_bytes();
+    Some(())
 }
 
 /// Removes the pins of the old maps that are no longer needed.

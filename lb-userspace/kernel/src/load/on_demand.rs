@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use aya::Ebpf;
 use lb_common::tables::variables;
 
-use super::pinned_maps::adopted_names;
+use super::pinned_maps::{adopted_names, use_pin};
 use super::{Current, OpenError, object, old_flows};
 
 /// The program that admits connections from the queue. It is the program that also processes
@@ -63,7 +63,7 @@ impl Current {
             // pin were removed at this moment, aya would create an empty map in its place, which
             // the next agent would adopt.
             let file = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
-            loader.map_pin_path(name, file);
+            use_pin(&mut loader, name, file)?;
         }
         let programs = [program, object::CLOCK];
         let mut ebpf = loader.load(&settings.object(|name| programs.contains(&name))?)?;

@@ -1,10 +1,10 @@
 //! The names of the pinned maps, and what happens to each map when programs are loaded.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use aya::EbpfError;
 use aya::maps::{MapData, MapInfo};
+use aya::{EbpfError, EbpfLoader};
 
 use super::OpenError;
 
@@ -121,31 +121,24 @@ pub(crate) fn open_pinned_map(pins: &Path, name: &'static str) -> Result<MapData
 
 /// Returns the maximum number of entries of the map called `name`, if it is pinned.
 pub(super) fn pinned_size(pins: &Path, name: &str) -> Result<Option<u32>, OpenError> {
-    let pin = pins.join(name);
+    size_at(&pins.join(name))
+}
+
+fn size_at(pin: &Path) -> Result<Option<u32>, OpenError> {
     let info = pin.exists().then(|| MapInfo::from_pin(pin)).transpose();
     Ok(info.map_err(EbpfError::from)?.map(|map| map.max_entries()))
 }
 
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use aya_obj::Object;
-
-    use super::*;
-
-    /// A new map with any state must be pinned, or a reload would leave it empty.
-    #[test]
-    fn each_map_is_pinned_unless_it_belongs_to_one_copy_of_the_programs() {
-        if crate::load::object::skips_without_programs() {
-            return;
-        }
-        let unpinned = names(&[], &["REPLICATED", "TRACES", "FLOWS", "PENDING"]);
-        let known: BTreeSet<String> = (adopted_names().chain(per_agent_names()))
-            .chain(unpinned)
-            .collect();
-        let maps = Object::parse(lb_object::LB).unwrap().maps.into_keys();
-        let is_global_data = |name: &String| name.starts_with('.');
-        assert_eq!(known, maps.filter(|name| !is_global_data(name)).collect());
+/// Makes `loader` use the map at `pin` as `name`, or create it there. An existing map keeps its size,
+/// which aya only accepts if the definition has the same size.
+pub(super) fn use_pin<'a>(
+    loader: &mut EbpfLoader<'a>,
+    name: &'a str,
+    pin: PathBuf,
+) -> Result<(), OpenError> {
+    if let Some(entries) = size_at(&pin)? {
+        loader.map_max_entries(name, entries);
     }
+    loader.map_pin_path(name, pin);
+    Ok(())
 }

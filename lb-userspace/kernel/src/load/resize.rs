@@ -106,7 +106,7 @@ impl Resize {
         }
         // The features come last: the next agent expects large maps for each stored feature.
         let features = Map::Array(open(&self.pin(FEATURES))?);
-        let stored = Array::try_from(features).and_then(|mut map| map.set(0, self.features, 0));
+        let stored = Array::try_from(features).and_then(|mut map| map.set(0, &self.features, 0));
         stored.map_err(EbpfError::from)?;
         replace(FEATURES)
     }

@@ -124,8 +124,12 @@ impl Settings {
     /// Returns the kernel object for these settings. Only the programs that are wanted can be loaded
     /// from it.
     pub(super) fn object(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<u8>, OpenError> {
-        without_unused_code(lb_object::LB, &self.variables(), is_wanted)
-            .ok_or(OpenError::UnreadableCode)
+        let mut object = without_unused_code(lb_object::LB, &self.variables(), is_wanted)
+            .ok_or(OpenError::UnreadableCode)?;
+        if self.has_bare_buckets != 0 {
+            old_flows::define_bare_buckets(&mut object).ok_or(OpenError::UnreadableCode)?;
+        }
+        Ok(object)
     }
 
     /// Returns a loader that sets the variables.

@@ -13,7 +13,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use aya::programs::ProgramFd;
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::TryStreamExt as _;
+use lb_host::network::dump;
 use lb_host::network::next_hops::connect;
 use rtnetlink::Handle;
 use rtnetlink::packet_core::{
@@ -61,13 +62,11 @@ impl TcDirection {
     pub(super) const BOTH: [Self; 2] = [Self::Ingress, Self::Egress];
 
     const fn parent(self) -> TcHandle {
-        TcHandle {
-            major: TcHandle::CLSACT.major,
-            minor: match self {
-                Self::Ingress => TcHandle::MIN_INGRESS,
-                Self::Egress => TcHandle::MIN_EGRESS,
-            },
-        }
+        let minor = match self {
+            Self::Ingress => TcHandle::MIN_INGRESS,
+            Self::Egress => TcHandle::MIN_EGRESS,
+        };
+        TcHandle::new(TcHandle::CLSACT.major, minor)
     }
 }
 
@@ -245,7 +244,7 @@ impl TcFilter {
         ];
         let options = options.into_iter().map(TcOption::Bpf).collect();
         let message = self.filter_message([TcAttribute::Options(options)])?;
-        let message = RouteNetlinkMessage::NewTrafficFilter(message);
+        let message = RouteNetlinkMessage::NewFilter(message);
         // With NLM_F_EXCL, the request fails if the filter exists.
         let exclusive = if replace { 0 } else { NLM_F_EXCL };
         request(handle, message, NLM_F_CREATE | exclusive).await
@@ -255,7 +254,7 @@ impl TcFilter {
     /// [`Self::detach`] removes the qdisc.
     async fn add_qdisc(&self, handle: &Handle) -> io::Result<()> {
         let message = clsact_message(self.index()?);
-        let message = RouteNetlinkMessage::NewQueueDiscipline(message);
+        let message = RouteNetlinkMessage::NewQdisc(message);
         match request(handle, message, NLM_F_CREATE | NLM_F_EXCL).await {
             Ok(()) => match symlink(&self.interface, self.qdisc_marker()) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -272,7 +271,7 @@ impl TcFilter {
     /// is for egress. The filter would then see incoming instead of outgoing packets.
     async fn check_egress_support(&self, handle: &Handle) -> io::Result<()> {
         let index = self.index()?;
-        let mut qdiscs = std::pin::pin!(handle.qdisc().get().index(index).execute());
+        let mut qdiscs = std::pin::pin!(dump::readable(handle.qdisc().dump().execute()));
         while let Some(qdisc) = qdiscs.try_next().await.map_err(io::Error::other)? {
             let is_ingress_only = qdisc
                 .attributes
@@ -309,13 +308,13 @@ impl TcFilter {
         if fs::read_link(&marker).is_err() || self.has_other_filters(&handle).await? {
             return Ok(());
         }
-        let message = RouteNetlinkMessage::DelQueueDiscipline(clsact_message(self.index()?));
+        let message = RouteNetlinkMessage::DelQdisc(clsact_message(self.index()?));
         ignore_missing(request(&handle, message, 0).await)?;
         fs::remove_file(marker)
     }
 
     async fn delete(&self, handle: &Handle) -> io::Result<()> {
-        let message = RouteNetlinkMessage::DelTrafficFilter(self.filter_message([])?);
+        let message = RouteNetlinkMessage::DelFilter(self.filter_message([])?);
         ignore_missing(request(handle, message, 0).await)
     }
 
@@ -335,14 +334,18 @@ impl TcFilter {
         handle: &Handle,
         direction: TcDirection,
     ) -> io::Result<BTreeSet<u16>> {
-        let filters = handle.traffic_filter(self.index()?).get();
+        let filters = handle
+            .traffic_filter()
+            .dump()
+            .dev(self.index()?.cast_unsigned());
+        let filters = filters.map_err(io::Error::other)?;
         let filters = match direction {
-            TcDirection::Ingress => filters.ingress(),
-            TcDirection::Egress => filters.egress(),
+            TcDirection::Ingress => filters.parent_ingress(),
+            TcDirection::Egress => filters.parent_egress(),
         };
         let priority = |filter: TcMessage| (filter.header.info >> 16) as u16;
-        let priorities = filters.execute().map_ok(priority).try_collect();
-        priorities.await.map_err(io::Error::other)
+        let priorities = dump::readable(filters.execute()).map_ok(priority);
+        priorities.try_collect().await.map_err(io::Error::other)
     }
 
     fn filter_message(
@@ -350,13 +353,11 @@ impl TcFilter {
         extra: impl IntoIterator<Item = TcAttribute>,
     ) -> io::Result<TcMessage> {
         let every_protocol = (libc::ETH_P_ALL as u16).to_be();
-        let header = TcHeader {
-            index: self.index()?,
-            handle: self.handle().into(),
-            parent: self.direction.parent(),
-            info: u32::from(self.priority) << 16 | u32::from(every_protocol),
-            ..TcHeader::default()
-        };
+        let mut header = TcHeader::default();
+        header.index = self.index()?;
+        header.handle = self.handle().into();
+        header.parent = self.direction.parent();
+        header.info = u32::from(self.priority) << 16 | u32::from(every_protocol);
         let kind = TcAttribute::Kind(TcFilterBpf::KIND.to_owned());
         let attributes = [kind].into_iter().chain(extra).collect();
         Ok(TcMessage::from_parts(header, attributes))
@@ -395,15 +396,10 @@ const fn priority_before(own_priority: u16, other_priority: Option<u16>) -> u16 
 
 /// Returns the message that describes the clsact qdisc of a NIC.
 fn clsact_message(index: i32) -> TcMessage {
-    let header = TcHeader {
-        index,
-        handle: TcHandle {
-            major: TcHandle::CLSACT.major,
-            minor: 0,
-        },
-        parent: TcHandle::CLSACT,
-        ..TcHeader::default()
-    };
+    let mut header = TcHeader::default();
+    header.index = index;
+    header.handle = TcHandle::new(TcHandle::CLSACT.major, 0);
+    header.parent = TcHandle::CLSACT;
     TcMessage::from_parts(header, vec![TcAttribute::Kind(CLSACT.to_owned())])
 }
 
@@ -420,10 +416,10 @@ fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
 async fn request(handle: &Handle, message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
     let mut request = NetlinkMessage::from(message);
     request.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
-    let mut answers = handle.clone().request(request).map_err(io::Error::other)?;
-    while let Some(answer) = answers.next().await {
+    let mut answers = handle.request(request).map_err(io::Error::other)?;
+    while let Some(answer) = answers.try_next().await.map_err(io::Error::other)? {
         if let NetlinkPayload::Error(error) = answer.payload
-            && error.code.is_some()
+            && !error.is_ack()
         {
             return Err(error.to_io());
         }

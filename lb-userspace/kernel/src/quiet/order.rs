@@ -143,7 +143,7 @@ impl QuietOrder {
         let decrement = |count: u64| count.checked_sub(1);
         (self
             .remaining
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, decrement))
         .is_ok()
     }
 

@@ -111,9 +111,9 @@ impl ProxyHook {
     ) -> Result<(), MapError> {
         let valid_until = Tick(clock::now().0.wrapping_add(valid_ticks));
         let v4 = self.host(addresses, listeners, valid_until);
-        self.host_v4.lock().set(0, v4, 0)?;
+        self.host_v4.lock().set(0, &v4, 0)?;
         let v6 = self.host(addresses, listeners, valid_until);
-        self.host_v6.lock().set(0, v6, 0)
+        self.host_v6.lock().set(0, &v6, 0)
     }
 
     fn host<A: Family>(

@@ -148,7 +148,7 @@ impl<A: Family> FamilyTables<A> {
     /// Writes the source addresses to SNATS.
     pub(super) fn store_snats(&mut self) -> Result<(), TableError> {
         for (index, snat) in (0..).zip(&self.known_snats) {
-            let stored = self.snats.set(index, *snat, 0);
+            let stored = self.snats.set(index, snat, 0);
             stored.map_err(map_error("set a source address"))?;
         }
         Ok(())
@@ -253,7 +253,7 @@ impl<A: Family> FamilyTables<A> {
     ) -> Result<(), TableError> {
         let listener = Listener::new(address, Port::new(listen.port()));
         self.services
-            .insert(listener, convert::kernel_service(entry), 0)
+            .insert(&listener, &convert::kernel_service(entry), 0)
             .map_err(map_error(&format!("set service {listen}")))
     }
 
@@ -302,7 +302,7 @@ impl<A: Family> FamilyTables<A> {
         let target = convert::kernel_target(entry, address, vip, snat, first_snat, snats);
         // The source addresses and the reset counters come before the target that uses them.
         order::barrier();
-        let stored = self.targets.set(id.0, target, 0);
+        let stored = self.targets.set(id.0, &target, 0);
         stored.map_err(map_error(&format!("set target {}", id.0)))
     }
 
@@ -310,7 +310,7 @@ impl<A: Family> FamilyTables<A> {
         if !self.is_installed(id)? {
             return Ok(());
         }
-        let cleared = self.targets.set(id.0, Target::default(), 0);
+        let cleared = self.targets.set(id.0, &Target::default(), 0);
         cleared.map_err(map_error(&format!("clear target {}", id.0)))
     }
 
@@ -325,7 +325,7 @@ impl<A: Family> FamilyTables<A> {
             return Err(TableError::TooManySnats);
         }
         let snat = snat_entry(address, &self.ports);
-        let stored = self.snats.set(index, snat, 0);
+        let stored = self.snats.set(index, &snat, 0);
         stored.map_err(map_error("set a source address"))?;
         self.known_snats.push(snat);
         Ok(index as u16)
@@ -343,7 +343,7 @@ impl<A: Family> FamilyTables<A> {
             Access::Deny => Rule::DENY,
         };
         self.prefixes
-            .insert(&rule_key(service, address, prefix), rule, 0)
+            .insert(&rule_key(service, address, prefix), &rule, 0)
             .map_err(map_error(&format!("set the rule for {prefix}")))
     }
 

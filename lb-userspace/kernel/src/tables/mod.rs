@@ -242,7 +242,7 @@ impl Tables {
     /// The map cannot be written.
     pub fn set_siblings(&mut self, index: u32, siblings: Siblings) -> Result<(), TableError> {
         self.siblings
-            .set(ServiceId::CAPACITY + index, siblings.0, 0)
+            .set(ServiceId::CAPACITY + index, &siblings.0, 0)
             .map_err(map_error("link the listeners of a wildcard"))
     }
 
@@ -361,7 +361,7 @@ impl Tables {
         if self.filter == old_filter {
             return Ok(());
         }
-        let result = self.addresses.set(0, self.filter, 0);
+        let result = self.addresses.set(0, &self.filter, 0);
         // The filter comes before the service or target that uses the address.
         order::barrier();
         result.map_err(map_error("set ADDRESSES"))
@@ -377,7 +377,7 @@ impl Tables {
                 .set(index, zeros()?, 0)
                 .map_err(map_error(&failed))?;
         }
-        let load = self.load.set(id.0, Load::default(), 0);
+        let load = self.load.set(id.0, &Load::default(), 0);
         load.map_err(map_error(&failed))?;
         let resets = self.sized.resets.set(id.0, zeros()?, 0);
         resets.map_err(map_error(&failed))?;
@@ -403,7 +403,7 @@ impl Tables {
         let failed = format!("reset the connections of target {}", id.0);
         let Generation(generation) = self.generations.get(&id.0, 0).map_err(map_error(&failed))?;
         self.generations
-            .set(id.0, Generation(generation.wrapping_add(1)), 0)
+            .set(id.0, &Generation(generation.wrapping_add(1)), 0)
             .map_err(map_error(&failed))
     }
 }
@@ -412,7 +412,7 @@ impl Tables {
 fn zeros<V: aya::Pod + Default>() -> Result<PerCpuValues<V>, TableError> {
     let failed = |source| map_error("reset counters")(MapError::IoError(source));
     let cpus = aya::util::nr_cpus().map_err(|(_, source)| failed(source))?;
-    PerCpuValues::try_from(vec![V::default(); cpus]).map_err(failed)
+    PerCpuValues::try_from(vec![V::default(); cpus.get() as usize]).map_err(failed)
 }
 
 fn map_error(action: &str) -> impl FnOnce(MapError) -> TableError {

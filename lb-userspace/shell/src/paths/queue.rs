@@ -321,7 +321,7 @@ impl Admitter for Paths {
         waited: Duration,
         timestamp: TimestampChange,
     ) -> Attempt {
-        let log = Some(&self.reader).filter(|_| self.logs_connections && !waited.is_zero());
+        let log = (self.logs_connections && !waited.is_zero()).then_some(&self.reader);
         // The proxy's policy does not see reservations, so it would take their places.
         if self.clients.is_waiting(packet.connection)
             && let Some(packets) = &self.packets

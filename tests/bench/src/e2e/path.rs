@@ -1,5 +1,6 @@
 //! A path of `e2e`: a lab with a server, and one way to reach that server.
 
+use std::ffi::CString;
 use std::net::{SocketAddrV4, TcpStream};
 use std::time::{Duration, Instant};
 
@@ -147,7 +148,8 @@ impl Path {
 
     /// Returns the programs at TC ingress of the balancer. Kernels before Linux 6.6 report none.
     pub fn programs(&self) -> Vec<ProgramInfo> {
-        let query = || SchedClassifier::query_tcx(NIC, TcAttachType::Ingress);
+        let nic = CString::new(NIC).expect("the name has no NUL");
+        let query = || SchedClassifier::query_tcx(&nic, TcAttachType::Ingress);
         let programs = self.lab.balancer().enter(query);
         programs.map(|(_, programs)| programs).unwrap_or_default()
     }

@@ -115,7 +115,7 @@ macro_rules! family_maps {
         impl FamilyMaps<$address> for $maps {
             fn clear_table(&mut self, targets: &BTreeSet<TargetId>) -> Result<()> {
                 for id in targets {
-                    self.targets.set(id.0, Target::default(), 0)?;
+                    self.targets.set(id.0, &Target::default(), 0)?;
                 }
                 for key in keys(self.prefixes.keys())? {
                     self.prefixes.remove(&key)?;
@@ -131,15 +131,15 @@ macro_rules! family_maps {
             fn fill(&mut self, state: &TableState<$address>) -> Result<()> {
                 let connections = &state.connections;
                 for (id, target) in &state.targets {
-                    self.targets.set(id.0, *target, 0)?;
+                    self.targets.set(id.0, target, 0)?;
                 }
                 for (index, snat) in (0..).zip(&state.snats) {
-                    self.snats.set(index, *snat, 0)?;
+                    self.snats.set(index, snat, 0)?;
                 }
                 for ((service, address), rule) in &state.rules {
                     let prefix = Prefix::new(*service, *address);
                     let key = PrefixKey::new(Prefix::<$address>::HOST_BITS, prefix);
-                    self.prefixes.insert(&key, *rule, 0)?;
+                    self.prefixes.insert(&key, rule, 0)?;
                 }
                 fill_map(&mut self.services, &state.services)?;
                 fill_table(&self.flows, &connections.flows)?;
@@ -257,13 +257,13 @@ impl Maps {
         self.filter = AddressFilter::EMPTY;
         self.update_filter(state)?;
         for (slot, target) in &state.slots {
-            self.slots.set(*slot, *target, 0)?;
+            self.slots.set(*slot, target, 0)?;
         }
         for (id, generation) in &state.generations {
-            self.generations.set(id.0, *generation, 0)?;
+            self.generations.set(id.0, generation, 0)?;
         }
         for (id, turn) in &state.turns {
-            self.turns.set(u32::from(id.0), *turn, 0)?;
+            self.turns.set(u32::from(id.0), turn, 0)?;
         }
         self.variables.set(TIMEOUTS, state.timeouts)?;
         let counted = state.connections.clone().with_counts(&state.targets);
@@ -272,10 +272,10 @@ impl Maps {
                 connections,
                 handshake_time_us: 0,
             };
-            self.load.set(id.0, load, 0)?;
+            self.load.set(id.0, &load, 0)?;
         }
         for (id, connections) in counted.open_by_service {
-            self.service_load.set(u32::from(id.0), connections, 0)?;
+            self.service_load.set(u32::from(id.0), &connections, 0)?;
         }
         let targets = state.targets.keys().copied();
         let services = state.services.values().map(|service| service.id);
@@ -303,7 +303,7 @@ impl Maps {
     /// # Errors
     /// The slot does not exist.
     pub fn set_slot(&mut self, slot: u32, target: TargetId) -> Result<()> {
-        Ok(self.slots.set(slot, target, 0)?)
+        Ok(self.slots.set(slot, &target, 0)?)
     }
 
     /// Selects the connections that are logged.
@@ -320,7 +320,7 @@ impl Maps {
     /// The target does not exist.
     pub fn reset_connections(&mut self, TargetId(id): TargetId) -> Result<()> {
         let Generation(generation) = self.generations.get(&id, 0)?;
-        Ok(self.generations.set(id, Generation(generation + 1), 0)?)
+        Ok(self.generations.set(id, &Generation(generation + 1), 0)?)
     }
 
     /// Returns the content of FLOWS: see [`FamilyMaps::flows`].
@@ -333,7 +333,7 @@ impl Maps {
 
     fn update_filter<A: HasMaps>(&mut self, state: &TableState<A>) -> Result<()> {
         state.add_to_filter(&mut self.filter);
-        Ok(self.addresses.set(0, self.filter, 0)?)
+        Ok(self.addresses.set(0, &self.filter, 0)?)
     }
 
     fn clear_table(&mut self) -> Result<()> {
@@ -345,15 +345,15 @@ impl Maps {
         self.ipv4.clear_table(&targets)?;
         self.ipv6.clear_table(&targets)?;
         for slot in slots {
-            self.slots.set(slot, TargetId::NONE, 0)?;
+            self.slots.set(slot, &TargetId::NONE, 0)?;
         }
         for TargetId(id) in targets {
-            self.generations.set(id, Generation::default(), 0)?;
-            self.load.set(id, Load::default(), 0)?;
+            self.generations.set(id, &Generation::default(), 0)?;
+            self.load.set(id, &Load::default(), 0)?;
         }
         for ServiceId(id) in services {
-            self.turns.set(u32::from(id), 0, 0)?;
-            self.service_load.set(u32::from(id), 0, 0)?;
+            self.turns.set(u32::from(id), &0, 0)?;
+            self.service_load.set(u32::from(id), &0, 0)?;
         }
         Ok(())
     }

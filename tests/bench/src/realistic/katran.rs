@@ -49,26 +49,26 @@ pub fn load(object: &Path, entries: u32) -> Result<(Program, Counters)> {
     };
     // Katran counts each use of its fallback, which takes time. So each CPU gets the map, too.
     let mut lru_of_cpu: ArrayOfMaps<MapData, MapData> = take_map(&mut ebpf, "lru_mapping")?;
-    for cpu in 0..nr_cpus().map_err(|(_, error)| error)?.min(128) {
-        lru_of_cpu.set(cpu.try_into()?, &lru, 0)?;
+    for cpu in 0..nr_cpus().map_err(|(_, error)| error)?.get().min(128) {
+        lru_of_cpu.set(cpu, &lru, 0)?;
     }
     let mut vip = [0_u8; 20];
     vip[..4].copy_from_slice(&address::VIP.octets());
     vip[16..18].copy_from_slice(&PORT.to_be_bytes());
     vip[18] = TCP;
-    take_map::<HashMap<_, [u8; 20], [u32; 2]>>(&mut ebpf, "vip_map")?.insert(vip, [0, 0], 0)?;
+    take_map::<HashMap<_, [u8; 20], [u32; 2]>>(&mut ebpf, "vip_map")?.insert(&vip, &[0, 0], 0)?;
     let mut reals: Array<_, [u8; 20]> = take_map(&mut ebpf, "reals")?;
     for number in 0..SERVERS {
         let mut real = [0; 20];
         real[..4].copy_from_slice(&server(number).octets());
         // The ID 0 means that a slot has no server.
-        reals.set(u32::from(number) + 1, real, 0)?;
+        reals.set(u32::from(number) + 1, &real, 0)?;
     }
     // For the time of a lookup, a Maglev table is the same as a random one.
     let mut ring: Array<_, u32> = take_map(&mut ebpf, "ch_rings")?;
     let mut random = Rng::with_seed(1);
     for slot in 0..RING_SIZE {
-        ring.set(slot, random.u32(1..=SERVERS.into()), 0)?;
+        ring.set(slot, &random.u32(1..=SERVERS.into()), 0)?;
     }
     Ok((program, Counters(take_map(&mut ebpf, "stats")?)))
 }

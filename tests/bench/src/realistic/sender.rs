@@ -68,7 +68,7 @@ impl Sender {
             .program_mut(HARNESS)
             .context("no harness")?
             .try_into()?;
-        idle_host.enter(|| xdp.attach("lo", XdpMode::Skb))?;
+        idle_host.enter(|| xdp.attach(c"lo", XdpMode::Skb))?;
         Ok(Self {
             core,
             measured: take_map(&mut harness, "MEASURED")?,
@@ -96,11 +96,11 @@ impl Sender {
             };
             let first = (client, batch.ports.start);
             let round = datapath::round(packet.frame::<Ipv4>(), 0, order, is_reply, first);
-            self.round.set(index, round, 0)?;
+            self.round.set(index, &round, 0)?;
         }
         let packets = batch.packets.len() as u64;
         let last_packet = packets - 1;
-        Ok(self.connection.set(0, [packets, 0, last_packet, 0], 0)?)
+        Ok(self.connection.set(0, &[packets, 0, last_packet, 0], 0)?)
     }
 
     /// Sends the prepared batch when `unready` senders have become ready.

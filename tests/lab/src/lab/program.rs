@@ -1,5 +1,7 @@
 //! The lab's own kernel programs.
 
+use std::ffi::CString;
+
 use anyhow::{Context as _, Result};
 use aya::Ebpf;
 use aya::programs::{ProgramError, SchedClassifier, TcAttachType, Xdp, XdpMode};
@@ -55,18 +57,19 @@ impl AttachedProgram {
         let program = ebpf
             .program_mut(name)
             .with_context(|| format!("no program {name}"))?;
+        let c_link = CString::new(link)?;
         // The kernel looks up the interface in the namespace of the calling thread.
         let result = namespace.enter(|| -> Result<(), ProgramError> {
             match mode {
                 Some(mode) => {
                     let program: &mut Xdp = program.try_into()?;
                     program.load()?;
-                    program.attach(link, mode)?;
+                    program.attach(&c_link, mode)?;
                 }
                 None => {
                     let program: &mut SchedClassifier = program.try_into()?;
                     program.load()?;
-                    program.attach(link, TcAttachType::Ingress)?;
+                    program.attach(&c_link, TcAttachType::Ingress)?;
                 }
             }
             Ok(())

@@ -75,9 +75,10 @@ impl Knowledge {
                 self.writer = Some((writer, Some(word.term)));
                 None
             }
-            (Channel::Sentinel, _) => Some(host).filter(|_| {
-                epoch.is_some_and(|epoch| word.term > epoch) && view.file.contains(&host)
-            }),
+            (Channel::Sentinel, _) => {
+                let is_newer = epoch.is_some_and(|epoch| word.term > epoch);
+                (is_newer && view.file.contains(&host)).then_some(host)
+            }
             (_, Role::Replica) if servers.system.names_leader() => word.upstream,
             _ => None,
         };

@@ -179,7 +179,8 @@ impl Servers {
             if rng.bool() {
                 continue;
             }
-            let other = Some(rng.usize(hosts.clone())).filter(|_| rng.bool());
+            let other = rng.usize(hosts.clone());
+            let other = rng.bool().then_some(other);
             let node = &mut self.nodes[host];
             node.power = choose(
                 rng,
@@ -193,7 +194,7 @@ impl Servers {
             (node.upstream, node.source) = (other.filter(|_| rng.bool()), other);
             (node.is_writable, node.is_paused, node.has_diverged) =
                 (rng.bool(), rng.bool(), rng.bool());
-            node.copied_at = Some(Time::MAX).filter(|_| rng.u8(..6) == 0);
+            node.copied_at = (rng.u8(..6) == 0).then_some(Time::MAX);
         }
         let cluster = &mut self.clusters[self.wanted];
         (cluster.leader, cluster.term) = (rng.usize(hosts.clone()), rng.u64(..6));

@@ -34,8 +34,8 @@ impl History {
             seed,
             system,
             balancers: 1,
-            features: Some(Feature::Search)
-                .filter(|_| can_search && rng.bool())
+            features: (can_search && rng.bool())
+                .then_some(Feature::Search)
                 .into_iter()
                 .collect(),
             latency: milliseconds(choose(&mut rng, &[1, 200])),
@@ -87,7 +87,7 @@ impl History {
                 "address": address, "cluster": clusters[rng.usize(..5)],
                 "membership": choose(rng, &["unknown", "member", "stranger"]),
                 "role": choose(rng, &["leader", "replica", "unknown"]),
-                "term": Some(rng.u64(..9)).filter(|_| rng.bool()),
+                "term": rng.bool().then(|| rng.u64(..9)),
                 "node": rng.usize(HOSTS).to_string(), "source": rng.usize(HOSTS).to_string(),
                 "is_deposed": rng.bool(), "since_unix_ms": 0,
             });
@@ -100,7 +100,7 @@ impl History {
             "cluster": clusters[rng.usize(..5)], "restarts": rng.u8(..3),
             "certainty": choose(rng, &["open", "provisional", "confirmed"]),
             "leader": address(rng.usize(HOSTS)), "words": words,
-            "announcement": Some(announcement).filter(|_| rng.bool()),
+            "announcement": rng.bool().then_some(announcement),
             "hearsay": { "10.87.1.2": { "address": witness, "term": rng.u64(..9) } },
         }})
     }

@@ -158,7 +158,6 @@ impl Kernel {
             PartialChecksum::Keep => 1,
         };
         let mut loader = EbpfLoader::new();
-        loader.btf(None);
         for switch in switches {
             loader.override_global(switch, &1_u8, true);
         }

@@ -35,7 +35,7 @@ impl Kernel {
         replace(ebpf, "NAT_ENDS", ends.map(|end| (end.mapped(), 1_u8)))?;
         let mut deliveries = Array::try_from(ebpf.map_mut("DELIVERIES").context("no DELIVERIES")?)?;
         for (id, &tag) in &tables.deliveries {
-            deliveries.set(id.0, tag, 0)?;
+            deliveries.set(id.0, &tag, 0)?;
         }
         Ok(())
     }
@@ -51,7 +51,7 @@ fn replace<K: Pod, V: Pod>(
         map.remove(&key)?;
     }
     for (key, value) in entries {
-        map.insert(key, value, 0)?;
+        map.insert(&key, &value, 0)?;
     }
     Ok(())
 }

@@ -159,10 +159,7 @@ pub async fn query(wire: &mut Wire, query: &str) -> Result<QueryResult, Error> {
             Message::ErrorResponse(body) => {
                 let text = field(&body, b'M');
                 // `V` is not translated, but PgBouncer only sends `S`.
-                if [b'V', b'S']
-                    .into_iter()
-                    .any(|kind| field(&body, kind) == "FATAL")
-                {
+                if b"VS".iter().any(|kind| field(&body, *kind) == "FATAL") {
                     return Err(Error::Ended(text));
                 }
                 failure = Some(match &*field(&body, b'C') {

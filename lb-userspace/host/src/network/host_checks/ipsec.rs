@@ -98,11 +98,13 @@ fn parse(policy: &[u8]) -> Option<Policy> {
     if u32_at(policy, IFINDEX)? != 0 || attribute(XFRMA_SEC_CTX).is_some() {
         tests.push(Test::Unknown);
     }
-    let mut templates = attribute(XFRMA_TMPL)
+    let (templates, _) = attribute(XFRMA_TMPL)
         .unwrap_or_default()
-        .chunks_exact(TEMPLATE_LENGTH);
+        .as_chunks::<TEMPLATE_LENGTH>();
     let is_required = policy[ACTION] == XFRM_POLICY_BLOCK
-        || templates.any(|template| template[TEMPLATE_OPTIONAL] == 0);
+        || templates
+            .iter()
+            .any(|template| template[TEMPLATE_OPTIONAL] == 0);
     Some(Policy {
         hook,
         priority: if is_sub_policy {

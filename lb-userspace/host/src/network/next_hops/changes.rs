@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::proto::NetlinkProtoError;
 use rtnetlink::{MulticastGroup, new_multicast_connection};
 use tokio::task::JoinSet;
 use tracing::warn;
@@ -50,7 +51,7 @@ pub struct NetlinkChanges {
     /// so that they are not lost if the caller cancels that future.
     received: Vec<Change>,
     /// The task that reads from the kernel. It is aborted when the set is dropped.
-    _task: JoinSet<()>,
+    _task: JoinSet<Result<(), NetlinkProtoError>>,
 }
 
 impl NetlinkChanges {
@@ -62,7 +63,10 @@ impl NetlinkChanges {
         let (connection, _, notifications) = new_multicast_connection(groups)?;
         let mut task = JoinSet::new();
         task.spawn(connection);
-        let changes = notifications.map(|(message, _)| Change::parse(message.payload));
+        let changes = notifications.map(|received| match received {
+            Ok((message, _)) => Change::parse(message.payload),
+            Err(_) => Some(Change::Routing),
+        });
         Ok(Self {
             notifications: Some(Box::pin(changes)),
             received: Vec::new(),

@@ -4,18 +4,22 @@
 //! address send from their own MAC addresses, and only the shared one survives their failover.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use lb_common::wire::addr::Mac;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteVia};
-use rtnetlink::{Handle, RouteMessageBuilder};
+use rtnetlink::Handle;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteNextHopAttribute, RouteVia,
+};
 use tokio::time::sleep;
 
 use super::neighbour_table::{read_neighbours, request_resolution};
 use super::route::query_route;
 use super::{connect, with_timeout};
+use crate::network::dump;
 
 /// The time that a gateway gets to answer, if the neighbour table lacks it.
 const RESOLUTION_TIME: Duration = Duration::from_millis(100);
@@ -90,12 +94,16 @@ async fn read_gateways(nic: u32) -> Result<BTreeSet<IpAddr>, rtnetlink::Error> {
         | RouteAttribute::Via(RouteVia::Inet6(it)) => Some(IpAddr::V6(it)),
         _ => None,
     };
+    let hop_gateway = |attribute: &RouteNextHopAttribute| match *attribute {
+        RouteNextHopAttribute::Gateway(RouteAddress::Inet(it)) => Some(IpAddr::V4(it)),
+        RouteNextHopAttribute::Gateway(RouteAddress::Inet6(it))
+        | RouteNextHopAttribute::Via(RouteVia::Inet6(it)) => Some(IpAddr::V6(it)),
+        _ => None,
+    };
     let mut gateways = BTreeSet::new();
-    for request in [
-        RouteMessageBuilder::<Ipv4Addr>::new().build(),
-        RouteMessageBuilder::<Ipv6Addr>::new().build(),
-    ] {
-        let mut routes = std::pin::pin!(handle.route().get(request).execute());
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let routes = handle.route().dump().match_family(family).execute();
+        let mut routes = std::pin::pin!(dump::readable(routes));
         while let Some(route) = routes.try_next().await? {
             if route.attributes.contains(&RouteAttribute::Oif(nic)) {
                 gateways.extend(route.attributes.iter().filter_map(gateway));
@@ -103,7 +111,7 @@ async fn read_gateways(nic: u32) -> Result<BTreeSet<IpAddr>, rtnetlink::Error> {
             for attribute in &route.attributes {
                 if let RouteAttribute::MultiPath(hops) = attribute {
                     let hops = hops.iter().filter(|hop| hop.interface_index == nic);
-                    gateways.extend(hops.flat_map(|hop| &hop.attributes).filter_map(gateway));
+                    gateways.extend(hops.flat_map(|hop| &hop.attributes).filter_map(hop_gateway));
                 }
             }
         }

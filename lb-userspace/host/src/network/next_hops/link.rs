@@ -58,12 +58,12 @@ pub async fn read_link(handle: &Handle, index: u32) -> Result<Option<LinkState>,
     if index == Interface::MISSING {
         return Ok(None);
     }
-    let request = handle.link().get().match_index(index);
+    let request = handle.link().dump().match_ifindex(index);
     let mut links = std::pin::pin!(request.execute());
     let link = match links.try_next().await {
         Ok(Some(link)) => link,
         Ok(None) => return Ok(None),
-        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::ENODEV => {
+        Err(rtnetlink::Error::NetlinkError(error)) if error.code == -libc::ENODEV => {
             return Ok(None);
         }
         Err(error) => return Err(error),
@@ -101,11 +101,11 @@ pub async fn virtual_link_kinds(interfaces: &[String]) -> BTreeMap<String, Strin
         return kinds;
     };
     for name in interfaces {
-        let request = handle.link().get().match_name(name.clone());
+        let request = handle.link().dump().match_name(name.clone());
         let mut links = std::pin::pin!(request.execute());
         let link = match links.try_next().await {
             Ok(Some(link)) => link,
-            Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::ENODEV => {
+            Err(rtnetlink::Error::NetlinkError(error)) if error.code == -libc::ENODEV => {
                 kinds.insert(name.clone(), "missing".to_owned());
                 continue;
             }

@@ -6,12 +6,14 @@ use std::net::IpAddr;
 use std::pin::pin;
 
 use futures_util::TryStreamExt as _;
+use rtnetlink::Handle;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::RouteAttribute;
 use rtnetlink::packet_route::rule::RuleAttribute;
-use rtnetlink::{Handle, IpVersion};
 
 use super::route::{Route, query_route, route_request, send_route_request};
 use super::{connect, with_timeout};
+use crate::network::dump;
 
 /// The marks that routing rules test, by whether the rules are for IPv4. A family is read on its first
 /// use.
@@ -60,10 +62,12 @@ impl RuleMarks {
 /// Returns the marks in the rules for the family of `server`. A kernel without policy routing has none.
 async fn read_marks(handle: &Handle, server: IpAddr) -> BTreeSet<u32> {
     let family = match server {
-        IpAddr::V4(_) => IpVersion::V4,
-        IpAddr::V6(_) => IpVersion::V6,
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
     };
-    let mut rules = pin!(handle.rule().get(family).execute());
+    let mut rules = pin!(dump::readable(
+        handle.rule().dump().match_family(family).execute()
+    ));
     let mut marks = BTreeSet::new();
     while let Ok(Some(rule)) = rules.try_next().await {
         marks.extend(rule.attributes.iter().filter_map(|it| match it {

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt as _;
 use lb_common::wire::addr::Mac;
-use rtnetlink::Handle;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
+use rtnetlink::{Handle, NeighbourMessageBuilder};
 
 use super::link::parse_mac;
+use crate::network::dump;
 
 /// The index of a NIC, and the IP address of a neighbour there.
 pub(super) type NeighbourKey = (u32, IpAddr);
@@ -33,9 +33,8 @@ pub(super) async fn read_neighbours(
 ) -> Result<BTreeMap<NeighbourKey, Neighbour>, rtnetlink::Error> {
     let mut table = BTreeMap::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-        let request = handle.neighbours().get().set_address_family(family);
-        let entries = request.execute();
-        let entries: Vec<NeighbourMessage> = entries.try_collect().await?;
+        let entries =
+            dump::whole(|| handle.neighbour().dump().match_family(family).execute()).await?;
         table.extend(entries.iter().filter_map(parse_entry));
     }
     Ok(table)
@@ -57,7 +56,7 @@ pub(super) fn parse_entry(entry: &NeighbourMessage) -> Option<(NeighbourKey, Nei
         }
     }
     let (is_valid, is_confirmed) = match entry.header.state {
-        NeighbourState::Reachable | NeighbourState::Permanent | NeighbourState::Noarp => {
+        NeighbourState::Reachable | NeighbourState::Permanent | NeighbourState::NoArp => {
             (true, true)
         }
         NeighbourState::Stale | NeighbourState::Delay | NeighbourState::Probe => (true, false),
@@ -76,9 +75,10 @@ pub(super) async fn request_resolution(
     handle: &Handle,
     (index, address): NeighbourKey,
 ) -> Result<(), rtnetlink::Error> {
-    let request = handle.neighbours().add(index, address);
-    let request = request
+    let message = NeighbourMessageBuilder::new()
+        .ifindex(index)
+        .destination(address)
         .state(NeighbourState::None)
         .flags(NeighbourFlags::Use);
-    request.replace().execute().await
+    handle.neighbour().replace(message.build()).execute().await
 }

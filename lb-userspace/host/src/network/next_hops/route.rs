@@ -58,7 +58,7 @@ impl NextHopWatcher {
                     // The host does not have this address now, for example because the other
                     // balancer of a pair has it. Linux 6.18 returns ENETUNREACH.
                     Err(rtnetlink::Error::NetlinkError(error))
-                        if matches!(-error.raw_code(), libc::EINVAL | libc::ENETUNREACH) =>
+                        if matches!(-error.code, libc::EINVAL | libc::ENETUNREACH) =>
                     {
                         default_route?
                     }
@@ -191,7 +191,7 @@ pub(super) async fn send_route_request(
     handle: &Handle,
     message: RouteMessage,
 ) -> Result<Route, rtnetlink::Error> {
-    let mut answers = std::pin::pin!(handle.route().get(message).execute());
+    let mut answers = std::pin::pin!(handle.route().lookup(message)?.execute());
     let mut route = Route::default();
     if let Some(answer) = answers.try_next().await? {
         route.local = answer.header.kind == RouteType::Local;

@@ -6,12 +6,13 @@
 
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
-use rtnetlink::Handle;
 use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, CacheInfo,
+    AddressAttribute, AddressFlags, AddressMessage, AddressProtocol,
 };
+use rtnetlink::{AddressMessageBuilder, Handle};
+
+use crate::network::dump;
 
 /// The protocol (IFA_PROTO) of addresses that lb adds. No other program should use this number.
 const PROTOCOL: AddressProtocol = AddressProtocol::Other(0x6c);
@@ -40,13 +41,12 @@ pub async fn addresses(
     handle: &Handle,
     index: Option<u32>,
 ) -> Result<Vec<HostAddress>, rtnetlink::Error> {
-    let mut request = handle.address().get();
-    if let Some(index) = index {
-        request = request.set_link_index_filter(index);
-    }
-    let mut messages = std::pin::pin!(request.execute());
+    let request = || match index {
+        Some(index) => handle.address().dump().match_ifindex(index).execute(),
+        None => handle.address().dump().execute(),
+    };
     let mut addresses = Vec::new();
-    while let Some(message) = messages.try_next().await? {
+    for message in dump::whole(request).await? {
         let mut address = None;
         let mut is_added_by_lb = false;
         for attribute in &message.attributes {
@@ -73,23 +73,21 @@ pub async fn addresses(
 pub(super) async fn add(handle: &Handle, index: u32, vip: IpAddr) -> Result<(), rtnetlink::Error> {
     // Use a prefix that covers only the address itself (/32 or /128).
     let length = IpNet::from(vip).prefix_len();
-    let mut request = handle.address().add(index, vip, length);
-    let attributes = &mut request.message_mut().attributes;
-    attributes.push(AddressAttribute::Protocol(PROTOCOL));
-    attributes.push(AddressAttribute::RoutePriority(METRIC));
+    let mut message = AddressMessageBuilder::<IpAddr>::new()
+        .ifindex(index)
+        .address(vip, length)
+        .protocol(PROTOCOL)
+        .route_priority(METRIC);
     if vip.is_ipv6() {
         // Skip duplicate address detection, which would block the address for a second.
-        let flags = AddressAttribute::Flags(AddressFlags::Nodad);
+        message = message.flags(AddressFlags::NoDad);
         // With a preferred lifetime of 0, the host does not select the VIP as a source address.
         // Otherwise it might, because it prefers the address with the longest matching prefix. A
         // server that has the VIP, too, would then send its answers to health checks to itself.
-        let mut lifetimes = CacheInfo::default();
-        lifetimes.ifa_preferred = 0;
-        lifetimes.ifa_valid = u32::MAX;
-        attributes.extend([flags, AddressAttribute::CacheInfo(lifetimes)]);
+        message = message.lifetimes(0, u32::MAX);
     }
-    match request.execute().await {
-        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::EEXIST => Ok(()),
+    match handle.address().add(message.build()).execute().await {
+        Err(rtnetlink::Error::NetlinkError(error)) if error.code == -libc::EEXIST => Ok(()),
         other => other,
     }
 }

@@ -41,7 +41,7 @@ impl<'a> Object<'a> {
         let mut code = vec![(Bytes::default(), Vec::new()); ids.len()];
         for (index, section) in elf.sections.iter_mut().enumerate() {
             match &mut section.data {
-                SectionData::Data(bytes) if section.sh_flags & u64::from(SHF_EXECINSTR) != 0 => {
+                SectionData::Data(bytes) if section.sh_flags.contains(SHF_EXECINSTR) => {
                     code[index].0 = take(bytes);
                 }
                 SectionData::Relocation(relocations) => {
