@@ -59,6 +59,9 @@ impl PacketResult {
 /// Result of [`fast_path`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
+// With the variant hidden in a field of the verdict, the compiler forgets which reasons a forwarded
+// packet can have, and tests for all of them.
+#[repr(u32)]
 pub enum FastPath {
     /// The packet belongs to an established connection, and was rewritten.
     Forwarded(PacketResult),

@@ -191,18 +191,6 @@ impl<A: Address> PacketContext<A> {
         self.pending_header.version = 0;
         (self.urgent, self.tag, self.new_tag) = (0, Tag::NONE, Tag::NONE);
     }
-
-    /// Stores the verdict and returns true. Returns false if `verdict` is `None`.
-    #[inline(always)]
-    pub(crate) fn set_verdict(&mut self, verdict: Option<Verdict>) -> bool {
-        match verdict {
-            Some(verdict) => {
-                self.verdict = verdict;
-                true
-            }
-            None => false,
-        }
-    }
 }
 
 /// Returns the verdict for a packet of a connection that no longer exists. `reason` must be one of

@@ -91,16 +91,14 @@ pub fn check_fragment<A: Address, T: Tables<A>>(
     tables: &T,
     context: &mut PacketContext<A>,
 ) -> bool {
-    let verdict = fragment_verdict(tables, context);
-    context.set_verdict(verdict)
+    set_fragment_verdict(tables, context).is_some()
 }
 
-/// Returns the verdict on a fragment of one of our connections, or `None` for other fragments.
 #[inline(always)]
-fn fragment_verdict<A: Address, T: Tables<A>>(
+fn set_fragment_verdict<A: Address, T: Tables<A>>(
     tables: &T,
     context: &mut PacketContext<A>,
-) -> Option<Verdict> {
+) -> Option<()> {
     let segment = &context.segment;
     let entry = tables.flow(&segment.key);
     match &entry {
@@ -122,7 +120,8 @@ fn fragment_verdict<A: Address, T: Tables<A>>(
         || (is_handshake && target.proxy_version != 0)
         || is_guarded
     {
-        return Some(Verdict::for_flow(Reason::HeaderPending, flow, &target));
+        context.verdict = Verdict::for_flow(Reason::HeaderPending, flow, &target);
+        return Some(());
     }
     if let Some(entry) = entry {
         quiet::touch(&entry, context.now);
@@ -134,11 +133,8 @@ fn fragment_verdict<A: Address, T: Tables<A>>(
             }
         }
     }
-    Some(Verdict::for_flow(
-        forwarding_reason(flow.direction()),
-        flow,
-        &target,
-    ))
+    context.verdict = Verdict::for_flow(forwarding_reason(flow.direction()), flow, &target);
+    Some(())
 }
 
 /// Applies the verdict to a fragment. Returns the index of the NIC that the fragment leaves by, or 0

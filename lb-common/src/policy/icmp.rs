@@ -90,15 +90,14 @@ pub fn parse_error<A: Address, P: Packet>(packet: &mut P, context: &mut PacketCo
 /// Sets the verdict for an error about one of our connections. Returns false for other errors.
 #[inline(always)]
 pub fn check_error<A: Address, T: Tables<A>>(tables: &T, context: &mut PacketContext<A>) -> bool {
-    let verdict = translation_verdict(tables, context);
-    context.set_verdict(verdict)
+    set_translation_verdict(tables, context).is_some()
 }
 
 #[inline(always)]
-fn translation_verdict<A: Address, T: Tables<A>>(
+fn set_translation_verdict<A: Address, T: Tables<A>>(
     tables: &T,
     context: &mut PacketContext<A>,
-) -> Option<Verdict> {
+) -> Option<()> {
     let key = &context.segment.key;
     match tables.flow(key) {
         Some(entry) => context.half_open.flow = entry.get(),
@@ -116,7 +115,7 @@ fn translation_verdict<A: Address, T: Tables<A>>(
     }
     let reason = set_rewrite(tables, context, &target, Reason::IcmpTranslated);
     matches!(reason, Reason::IcmpTranslated | Reason::TtlExpired)
-        .then(|| Verdict::for_flow(reason, &context.half_open.flow, &target))
+        .then(|| context.verdict = Verdict::for_flow(reason, &context.half_open.flow, &target))
 }
 
 #[inline(always)]

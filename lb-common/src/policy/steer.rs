@@ -411,18 +411,17 @@ pub fn check_established<A: Address, T: Tables<A>>(
     tables: &T,
     context: &mut PacketContext<A>,
 ) -> bool {
-    let verdict = established_verdict(tables, context);
-    context.set_verdict(verdict)
+    set_established_verdict(tables, context).is_some()
 }
 
-/// Returns the verdict on a packet that belongs to a connection in FLOWS. Returns `None` if there
+/// Sets the verdict on a packet that belongs to a connection in FLOWS. Returns `None` if there
 /// is no such connection, or if the packet opens a new connection in its place. In the latter case,
 /// the old connection is removed.
 #[inline(always)]
-fn established_verdict<A: Address, T: Tables<A>>(
+fn set_established_verdict<A: Address, T: Tables<A>>(
     tables: &T,
     context: &mut PacketContext<A>,
-) -> Option<Verdict> {
+) -> Option<()> {
     let segment = &context.segment;
     // A SYN+ACK is nearly always found in PENDING, which is searched next.
     if segment.flags.intersects(Flags::SYN) {
@@ -444,7 +443,8 @@ fn established_verdict<A: Address, T: Tables<A>>(
     let Segment { key, flags, .. } = segment;
     if is_stale {
         if quiet::drops_segment(tables, (segment, context.now), (flow, &entry), &target) {
-            return Some(Verdict::for_flow(Reason::QuietClose, flow, &target));
+            context.verdict = Verdict::for_flow(Reason::QuietClose, flow, &target);
+            return Some(());
         }
         if flags.intersects(Flags::RST) {
             // This end has dropped the connection, so the agent need not reset it again.
@@ -461,10 +461,12 @@ fn established_verdict<A: Address, T: Tables<A>>(
         }
         // If the server answers the client directly, only the client knows the sequence number that
         // resets the server.
-        if flags.intersects(Flags::RST) && !flow.sees_all_replies(&target) {
-            return Some(Verdict::for_flow(Reason::ResetRelayed, flow, &target));
-        }
-        return Some(reset_verdict(segment, flow, &target, Reason::CutOff));
+        context.verdict = if flags.intersects(Flags::RST) && !flow.sees_all_replies(&target) {
+            Verdict::for_flow(Reason::ResetRelayed, flow, &target)
+        } else {
+            reset_verdict(segment, flow, &target, Reason::CutOff)
+        };
+        return Some(());
     }
     let hop = context.return_hop;
     if flow.is_from_new_hop(hop)
@@ -478,8 +480,8 @@ fn established_verdict<A: Address, T: Tables<A>>(
         }
         entry.set_client_hop(hop);
     }
-    let reason = forwarding_reason(flow.direction());
-    Some(Verdict::for_flow(reason, flow, &target))
+    context.verdict = Verdict::for_flow(forwarding_reason(flow.direction()), flow, &target);
+    Some(())
 }
 
 /// Returns true if the packet replaces its connection by a new one, because the old one is closed
