@@ -27,6 +27,8 @@ const CHUNK: usize = 512;
 /// Every segment has fewer chunks than this. Native XDP without fragments takes frames of up to
 /// about 3500 bytes.
 const CHUNKS: usize = 7;
+/// No packet has this sum.
+const INVALID_SUM: Sum = Sum(u64::MAX);
 
 /// The packet that the program was called for.
 pub type XdpPacket = Frame<XdpContext>;
@@ -66,12 +68,22 @@ impl XdpPacket {
 
     /// Returns the sum over `length` bytes from `start` on. `None` if the frame is shorter, or if
     /// `length` is too large.
-    ///
+    #[inline(always)]
+    fn sum(&self, start: usize, length: usize) -> Option<Sum> {
+        Some(self.sum_or_invalid(start, length)).filter(|&sum| sum != INVALID_SUM)
+    }
+
+    /// An `Option` would be returned in two registers, which older kernels reject.
+    #[inline(never)]
+    fn sum_or_invalid(&self, start: usize, length: usize) -> Sum {
+        self.sum_of_pieces(start, length).unwrap_or(INVALID_SUM)
+    }
+
     /// The position of each piece is computed from `length`, which the verifier does not know, and
     /// not from the previous pieces. So all paths to a piece look the same to the verifier, and it
     /// only follows one of them.
-    #[inline(never)]
-    fn sum(&self, start: usize, length: usize) -> Option<Sum> {
+    #[inline(always)]
+    fn sum_of_pieces(&self, start: usize, length: usize) -> Option<Sum> {
         if length >= CHUNK * CHUNKS {
             return None;
         }

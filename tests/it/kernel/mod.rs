@@ -11,6 +11,7 @@ mod load;
 mod order;
 mod peers;
 mod randomness;
+mod results;
 mod rows;
 mod stack;
 mod tc_checksums;
