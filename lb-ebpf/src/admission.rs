@@ -20,6 +20,7 @@ use crate::tables::read;
 
 /// Nonzero if this copy of the program admits connections from the queue.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static ADMITS: u8 = 0;
 
 /// Returns true if this copy of the program admits connections from the queue. The verifier knows

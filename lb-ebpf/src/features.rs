@@ -6,6 +6,7 @@ use crate::kernel;
 
 /// The agent sets this before it loads the program.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static LOADED_FEATURES: FeatureSet = FeatureSet::ALL;
 
 /// Returns true if the program has this `feature`. The verifier knows the answer, and removes the

@@ -27,15 +27,18 @@ use crate::tables::{AddressFamily, Maps, copy};
 
 /// Nonzero if the firewall judges SYNs. The agent sets this before it loads the program.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static OBEYS_FIREWALL: u8 = 0;
 
 /// Nonzero if the hook is XDP, which cannot copy a packet. XDP then passes the SYNs for services, and
 /// the program at TC ingress processes only these.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static TC_FOLLOWS_XDP: u8 = 0;
 
 /// Nonzero if the context of a lookup has the NIC, as from Linux 5.17.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static LOOKUP_HAS_NIC: u8 = 0;
 
 const AF_INET: u32 = 2;
@@ -101,6 +104,13 @@ fn has_wildcard<A: Address>(key: &FlowKey<A>) -> bool {
     FALLBACKS.get_ptr(&listener).is_some()
 }
 
+#[inline(always)]
+fn detour_of_other_nics() -> Option<u8> {
+    // A reference to the constant would need a further map.
+    let key = OTHER_NICS;
+    copy(NIC_DETOURS.get_ptr(&key))
+}
+
 /// A SYN on its way to a listener.
 struct Syn<'a, A> {
     key: &'a FlowKey<A>,
@@ -117,7 +127,7 @@ impl<A: Address> Arrival for Syn<'_, A> {
     #[inline(always)]
     fn detour_of_nic(&self) -> Detour {
         let own = copy(NIC_DETOURS.get_ptr(&self.nic));
-        let detour = own.or_else(|| copy(NIC_DETOURS.get_ptr(&OTHER_NICS)));
+        let detour = own.or_else(detour_of_other_nics);
         detour.map_or(Detour::NONE, Detour)
     }
 
@@ -225,7 +235,7 @@ pub fn is_unserved(lookup: *const bpf_sk_lookup) -> bool {
             && (syn.detour_of_nic() == Detour::NONE || !syn.has_fallback())
     }
     // A starting agent writes this entry last.
-    if NIC_DETOURS.get_ptr(&OTHER_NICS).is_none() {
+    if detour_of_other_nics().is_none() {
         return false;
     }
     let nic = match kernel::setting(&LOOKUP_HAS_NIC) {

@@ -66,6 +66,9 @@ pub fn now_us() -> u64 {
 }
 
 /// Returns the value of a static that the agent sets before it loads the program.
+///
+/// Such a static must name its section, `.rodata`. Otherwise the compiler merges it with constants
+/// that have the same value, and the agent changes these, too.
 #[inline(always)]
 pub fn setting<T: Copy>(value: &'static T) -> T {
     // SAFETY: a reference is valid. Volatile, because the compiler cannot see that the agent

@@ -21,6 +21,7 @@ use crate::tables::AddressFamily;
 
 /// Nonzero if there is another balancer. The agent sets this before it loads the program.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static HAS_PEER: u8 = 0;
 
 /// Returns true if changes of connections are recorded. The verifier knows the answer, and removes

@@ -105,6 +105,7 @@ pub fn count_event(verdict: &Verdict) {
 /// are not sent, because they would wake the agent up thousands of times per second for nothing.
 /// The agent sets this before it loads the program.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static REPORT_ORDINARY_EVENTS: u8 = 0;
 
 /// Returns true if the agent needs events of this urgency.

@@ -50,10 +50,12 @@ use crate::{admission, kernel, lease, replicate, report};
 
 /// Limit of open connections in total. The agent sets it before it loads the program.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static CONNECTIONS_MAX: u32 = u32::MAX;
 
 /// Nonzero if `CONNECTIONS_MAX` is `limits.max_connections`, and not the size of the tables.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static HAS_TOTAL_LIMIT: u8 = 0;
 
 /// If this is 0, SOURCES is empty and lookups in it are skipped. The agent sets this before it

@@ -60,6 +60,7 @@ const DELIVERED_MARK: u32 = u32::from_be_bytes(*b"lbin");
 
 /// Nonzero if one of the NICs is a bridge. The agent sets this before it loads the program.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static HAS_BRIDGE: u8 = 0;
 
 /// The packet that the program was called for.

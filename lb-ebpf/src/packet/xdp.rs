@@ -150,6 +150,7 @@ impl Bytes {
 /// Nonzero if packets are still socket buffers (generic XDP), so that the kernel completes partial
 /// checksums. The agent sets this before it loads the program.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static KEEP_PARTIAL_CHECKSUMS: u8 = 0;
 
 impl Hook for XdpPacket {

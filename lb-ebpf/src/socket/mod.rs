@@ -44,10 +44,12 @@ const REJECT: i32 = 0;
 
 /// If this is nonzero, only processes in the host's own network namespace are steered.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static HOST_NETWORK_ONLY: u8 = 0;
 
 /// Only sockets in these network namespaces connect directly to a server.
 #[unsafe(no_mangle)]
+#[unsafe(link_section = ".rodata")]
 static RESET_SCOPE: ResetScope = ResetScope::ALL;
 
 const TCP: u32 = 6;
