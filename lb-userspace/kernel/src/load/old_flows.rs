@@ -94,3 +94,24 @@ fn has_flows<A: Family>(pins: &Path) -> Result<bool, OpenError> {
     let flows = HashMap::<_, FlowKey<A>, Flow<A>>::try_from(map).map_err(failed)?;
     Ok(flows.keys().next().is_some())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_table_for_ipv6_gets_the_old_size_of_elements() {
+        if crate::load::object::skips_without_programs() {
+            return;
+        }
+        let mut object = lb_object::LB.to_vec();
+        define_bare_buckets(&mut object).unwrap();
+        let [before, after] =
+            [lb_object::LB, &object].map(|it| aya_obj::Object::parse(it).unwrap());
+        let changed = after.maps.iter().filter_map(|(name, map)| {
+            let size = map.value_size();
+            (size != before.maps[name].value_size()).then_some((name.as_str(), size))
+        });
+        assert_eq!(Vec::from_iter(changed), [(Ipv6::FLOW_LINES, 96)]);
+    }
+}
