@@ -1,4 +1,4 @@
-//! Tests a host whose links and addresses keep changing, as with many containers.
+//! Tests a host on which addresses keep changing, as with many containers.
 
 use std::thread;
 
