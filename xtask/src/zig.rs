@@ -16,6 +16,12 @@ use crate::workspace::Workspace;
 pub const GLIBC: &str = "2.28";
 /// Version of zig on PyPI.
 const VERSION: &str = "0.17.1";
+/// Shell code that removes an argument which rustc passes for arm64, and which zig rejects. It asks for
+/// a workaround for early revisions of the Cortex-A53.
+const REMOVE_UNSUPPORTED: &str = r#"for argument; do
+    shift
+    [ "$argument" = -Wl,--fix-cortex-a53-843419 ] || set -- "$@" "$argument"
+done"#;
 
 /// Returns a compiler and linker for [`GLIBC`] that is called like `cc`.
 pub fn compiler(workspace: &Workspace, architecture: Architecture) -> Result<PathBuf> {
@@ -42,7 +48,8 @@ fn write_script(workspace: &Workspace, name: &str, arguments: &str) -> Result<Pa
         python::install(&format!("ziglang=={VERSION}"), &directory)?;
     }
     let script = directory.join(name);
-    let text = format!("#!/bin/sh\nexec '{}' {arguments}\n", zig.display());
+    let zig = zig.display();
+    let text = format!("#!/bin/sh\n{REMOVE_UNSUPPORTED}\nexec '{zig}' {arguments}\n");
     fs::write(&script, text)?;
     fs::set_permissions(&script, Permissions::from_mode(0o755))?;
     Ok(script)
