@@ -200,9 +200,7 @@ fn build_releases(workspace: &Workspace, suites: &BTreeSet<Suite>) {
         released::prepare_program(workspace, released::LAST);
     }
     if suites.contains(&Suite::OldUpgrades) {
-        for commit in released::OLDER {
-            released::prepare_program(workspace, commit);
-        }
+        released::prepare_older_programs(workspace);
     }
 }
 
