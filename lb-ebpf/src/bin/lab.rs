@@ -57,61 +57,63 @@ pub fn lab_bounce(_: XdpContext) -> u32 {
 /// Removes the outer header of tunnel packets. Passes every packet.
 #[xdp]
 pub fn lab_decap(context: XdpContext) -> u32 {
-    let stripped = match read(&context, ETHER_TYPE) {
-        Some(ETHER_IPV4) if is_tunnelled_ipv4(&context) == Some(true) => strip::<IPV4>(&context),
-        Some(ETHER_IPV6) if read(&context, IPV6_NEXT) == Some([IN_IPV6]) => strip::<IPV6>(&context),
-        _ => Some(()),
-    };
-    if stripped.is_some() {
-        XDP_PASS
+    if first_bytes(&context).is_some_and(is_tunnelled_ipv4) {
+        strip::<IPV4>(&context)
+    } else if first_bytes(&context).is_some_and(is_tunnelled_ipv6) {
+        strip::<IPV6>(&context)
     } else {
-        XDP_DROP
+        XDP_PASS
     }
 }
 
 /// Returns true if the packet is not a fragment, has no IP options, and contains another IPv4
 /// packet.
 #[inline(always)]
-fn is_tunnelled_ipv4(context: &XdpContext) -> Option<bool> {
-    let [length] = read(context, IPV4_LENGTH)?;
-    let [fragment, offset] = read(context, IPV4_FRAGMENT)?;
-    let [protocol] = read(context, IPV4_PROTOCOL)?;
-    let is_unfragmented = fragment & 0x3f == 0 && offset == 0;
-    Some(length == 0x45 && is_unfragmented && protocol == IN_IPV4)
+fn is_tunnelled_ipv4(headers: &[u8; ETH + IPV4]) -> bool {
+    let is_unfragmented = headers[IPV4_FRAGMENT] & 0x3f == 0 && headers[IPV4_FRAGMENT + 1] == 0;
+    [headers[ETHER_TYPE], headers[ETHER_TYPE + 1]] == ETHER_IPV4
+        && headers[IPV4_LENGTH] == 0x45
+        && is_unfragmented
+        && headers[IPV4_PROTOCOL] == IN_IPV4
+}
+
+/// Returns true if another IPv6 packet follows the IPv6 header.
+#[inline(always)]
+fn is_tunnelled_ipv6(headers: &[u8; ETH + IPV6]) -> bool {
+    [headers[ETHER_TYPE], headers[ETHER_TYPE + 1]] == ETHER_IPV6 && headers[IPV6_NEXT] == IN_IPV6
 }
 
 /// Removes the outer header of `OUTER` bytes, and moves the Ethernet header to its place. Returns
-/// `None` if the packet could not be changed.
+/// `XDP_DROP` if the packet could not be changed.
 #[inline(always)]
-fn strip<const OUTER: usize>(context: &XdpContext) -> Option<()> {
-    let header: [u8; ETH] = read(context, 0)?;
+fn strip<const OUTER: usize>(context: &XdpContext) -> u32 {
+    let Some(&header) = first_bytes::<ETH>(context) else {
+        return XDP_DROP;
+    };
     // SAFETY: the context is the one that the kernel called us with. There is no pointer into the
     // packet.
     let status = unsafe { bpf_xdp_adjust_head(context.as_ptr().cast(), OUTER as i32) };
-    if status != 0 {
-        return None;
+    let start = context.data();
+    if status != 0 || start + ETH > context.data_end() {
+        return XDP_DROP;
     }
-    let start = at::<ETH>(context, 0)?;
-    // SAFETY: `at` has checked the range, and the packet belongs to this program until it returns.
-    unsafe { start.write(header) };
-    Some(())
+    // SAFETY: the range is checked, and the packet belongs to this program until it returns.
+    unsafe { (start as *mut [u8; ETH]).write(header) };
+    XDP_PASS
 }
 
-/// Returns the bytes from `offset` on, or `None` if the packet is too short.
+/// Returns the start of the packet, or `None` if the packet is too short.
+///
+/// The result is no copy, because the compiler would compute with the undefined bytes of a `None`. It
+/// takes any register for them, and the verifier rejects the program if that register has a pointer.
 #[inline(always)]
-fn read<const LENGTH: usize>(context: &XdpContext, offset: usize) -> Option<[u8; LENGTH]> {
-    let bytes = at::<LENGTH>(context, offset)?;
-    // SAFETY: `at` has checked the range, and arrays of bytes need no alignment.
-    Some(unsafe { bytes.read() })
-}
-
-#[inline(always)]
-fn at<const LENGTH: usize>(context: &XdpContext, offset: usize) -> Option<*mut [u8; LENGTH]> {
-    let start = context.data() + offset;
+fn first_bytes<const LENGTH: usize>(context: &XdpContext) -> Option<&[u8; LENGTH]> {
+    let start = context.data();
     if start + LENGTH > context.data_end() {
         return None;
     }
-    Some(start as *mut [u8; LENGTH])
+    // SAFETY: the range is checked, and arrays of bytes need no alignment.
+    Some(unsafe { &*(start as *const [u8; LENGTH]) })
 }
 
 #[panic_handler]

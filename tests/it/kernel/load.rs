@@ -48,6 +48,20 @@ fn every_program_passes_the_verifier_far_below_its_limit() {
     check_every_program(lb_object::LB);
 }
 
+/// The tests of tunnels need one of these programs, and the suite `kernels` does not run those tests.
+#[test]
+fn every_program_of_the_lab_passes_the_verifier() {
+    privileged!();
+    let mut ebpf = EbpfLoader::new().load(lb_object::LAB).unwrap();
+    for (name, program) in ebpf.programs_mut() {
+        match program {
+            Program::Xdp(program) => program.load().expect(name),
+            Program::SchedClassifier(program) => program.load().expect(name),
+            _ => unreachable!("{name} processes packets"),
+        }
+    }
+}
+
 /// The kernel counts each map that the code refers to, even if the settings make that code dead.
 #[test]
 fn each_program_leaves_ten_of_the_kernels_64_maps_free() {
