@@ -2,7 +2,7 @@
 //! The tests use real sockets in a cgroup of their own and in two network namespaces, mostly
 //! without any program on a NIC.
 
-mod containers;
+mod in_containers;
 mod load;
 mod resets;
 mod retries;
