@@ -162,7 +162,12 @@ fn lro() {
     };
     let transfers_in_kernel = |site: &Site| {
         assert!(wait_until(WAIT_TIMEOUT, || site.connect().is_ok()));
-        bulk::echo(site.client(), site.family().write(), 200_000, 1).unwrap();
+        // Unlike `bulk::echo`, this sends no FIN before the first answer. The proxy would take that FIN
+        // for a timeout if the emulator needs more than 0.2 s for the server's handshake.
+        let transfer = bulk::Transfer::start(site.client(), site.family().write(), 1);
+        let is_complete = wait_until(WAIT_TIMEOUT, || transfer.received() >= 200_000);
+        transfer.stop().unwrap();
+        assert!(is_complete);
         site.balancer.stats().unwrap().packets("forward") > 0
     };
     let changes = carrier_changes(&site, NIC);
