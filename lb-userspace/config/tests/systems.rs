@@ -94,6 +94,15 @@ fn a_system_with_an_http_api_names_its_reads() {
 }
 
 #[test]
+fn only_a_redirect_of_vault_is_no_refusal() {
+    for (system, expected) in [("vault", false), ("openbao", false), ("raft", true)] {
+        let config = parse(system, "", "mode = \"http\"\nserver_port = 80");
+        let service = config.services.values().next().unwrap();
+        assert_eq!(service.redirect_is_refusal, expected, "{system}");
+    }
+}
+
+#[test]
 fn the_reads_of_etcd_are_the_same_in_grpc_and_json() {
     let (reads, _) = http_paths("etcd", "");
     let is_read = |path: &str| {

@@ -88,12 +88,17 @@ impl Message {
         if self.wishes.logs_in {
             session.login.set(Some(server));
         }
+        // A read that cannot be repeated must not meet the server's FIN either.
+        let kind = match terms.may_repeat {
+            true => self.kind,
+            false => Kind::Write,
+        };
         let idle = match session.is_private() {
             // A login would be lost with its connection.
             true if session.login.get().is_some() => session.own_upstreams.take(server, Kind::Read),
             _ if terms.needs_new_connection => None,
-            true => session.own_upstreams.take(server, self.kind),
-            false => session.worker.upstreams.take(server, self.kind),
+            true => session.own_upstreams.take(server, kind),
+            false => session.worker.upstreams.take(server, kind),
         };
         let upstream = match idle {
             Some(upstream) => {

@@ -37,14 +37,13 @@ pub(crate) fn serve(
     let mut running = Running::start(session, &request);
     let (session, settings) = (Rc::clone(session), Arc::clone(&session.settings.borrow()));
     let (mut head, body) = request.into_parts();
-    let upload = Upload::new(body, &session);
+    let client = session.addresses.get().client.ip().to_canonical();
+    let forwarded_for = settings.forwarded_for(client);
+    let upload = Upload::new(body, &session, forwarded_for);
     increment(&settings.state.counters.requests);
     settings.state.budget.count_request();
     async move {
-        let client = settings
-            .forwarded_for
-            .then(|| session.addresses.get().client.ip());
-        let response = match headers::prepare_request(&mut head, client) {
+        let response = match headers::prepare_request(&mut head, forwarded_for, client) {
             Ok(wishes) => {
                 let kind = match wishes.is_upgrade {
                     true => Kind::Write,

@@ -8,6 +8,7 @@ use http::header::{
 };
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
+use lb_config::ForwardedFor;
 
 use crate::answer::OwnError;
 
@@ -25,7 +26,8 @@ pub(crate) struct Wishes {
 /// Prepares the head of a client's request for a server.
 pub(crate) fn prepare_request(
     head: &mut Parts,
-    forwarded_for: Option<IpAddr>,
+    forwarded_for: ForwardedFor,
+    client: IpAddr,
 ) -> Result<Wishes, OwnError> {
     let (mut wishes, mut hosts, mut has_hop_header) = (Wishes::default(), 0, false);
     let is_current = head.version == Version::HTTP_11;
@@ -64,10 +66,30 @@ pub(crate) fn prepare_request(
                 .insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         }
     }
-    if let Some(client) = forwarded_for {
-        append_forwarded_for(&mut head.headers, client);
+    match forwarded_for {
+        ForwardedFor::Off => {}
+        ForwardedFor::IfNone if head.headers.contains_key(FORWARDED_FOR) => {}
+        ForwardedFor::Append | ForwardedFor::IfNone => {
+            append_forwarded_for(&mut head.headers, client);
+        }
+        ForwardedFor::Replace => {
+            remove_forwarded_for(&mut head.headers);
+            append_forwarded_for(&mut head.headers, client);
+        }
     }
     Ok(wishes)
+}
+
+/// Removes each header that a server could read as `X-Forwarded-For`. Gateways such as CGI turn `-` into
+/// `_`, and some do that with all punctuation.
+pub(crate) fn remove_forwarded_for(headers: &mut HeaderMap) {
+    let is_spelling = |name: &&HeaderName| {
+        let words = name.as_str().split(|it: char| !it.is_ascii_alphanumeric());
+        words.eq(["x", "forwarded", "for"])
+    };
+    for name in Vec::from_iter(headers.keys().filter(is_spelling).cloned()) {
+        headers.remove(name);
+    }
 }
 
 /// Prepares the headers of a server's answer for the client.
@@ -145,7 +167,9 @@ mod tests {
                 it.header(*name, *value)
             });
         let (mut head, ()) = request.body(()).unwrap().into_parts();
-        let wishes = prepare_request(&mut head, client.map(|it| it.parse().unwrap())).unwrap();
+        let rule = client.map_or(ForwardedFor::Off, |_| ForwardedFor::Append);
+        let client = client.unwrap_or("::1").parse().unwrap();
+        let wishes = prepare_request(&mut head, rule, client).unwrap();
         let lines = head
             .headers
             .iter()

@@ -5,9 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use lb_api::RequestCounts;
 use lb_common::wire::proxy_header::Version;
-use lb_config::{Config, Mode, Pool, Route, Service, ServiceName};
+use lb_config::{Config, ForwardedFor, Mode, Pool, Route, Service, ServiceName};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -28,15 +29,28 @@ pub(crate) struct Settings {
     pub(crate) reads_fall_back: bool,
     pub(crate) has_roles: bool,
     pub(crate) paths: Paths,
-    pub(crate) forwarded_for: bool,
+    forwarded_for: ForwardedFor,
+    forwarded_for_except: Vec<IpNet>,
     pub(crate) send_proxy: Option<Version>,
     pub(crate) retries: u8,
     pub(crate) queue_timeout: Duration,
     pub(crate) answer_timeout: Option<Duration>,
     pub(crate) idle_timeout: Duration,
-    /// `HOST:PORT` of each server, by its address and by its name, in lower case.
+    /// `HOST:PORT` of each server, by its address and by its name, in lower case. A redirect to one of
+    /// them is a refusal, so this is empty without `redirect_is_refusal`.
     pub(crate) authorities: HashSet<String>,
     pub(crate) state: Arc<State>,
+}
+
+impl Settings {
+    /// Returns the rule for the requests of this client.
+    pub(crate) fn forwarded_for(&self, client: IpAddr) -> ForwardedFor {
+        let mut exceptions = self.forwarded_for_except.iter();
+        match exceptions.any(|network| network.contains(&client)) {
+            true => ForwardedFor::Off,
+            false => self.forwarded_for,
+        }
+    }
 }
 
 /// What the listeners of a service share, and a reload keeps.
@@ -71,12 +85,16 @@ impl Services {
                 has_roles: pool.role.is_some(),
                 paths: Paths::new(&service.read_paths, &service.write_paths),
                 forwarded_for: service.forwarded_for,
+                forwarded_for_except: service.forwarded_for_except.clone(),
                 send_proxy: pool.send_proxy.map(Into::into),
                 retries: service.retries,
                 queue_timeout: service.queue_timeout,
                 answer_timeout: service.answer_timeout,
                 idle_timeout: service.idle_timeout,
-                authorities: authorities(service, pool),
+                authorities: match service.redirect_is_refusal {
+                    true => authorities(service, pool),
+                    false => HashSet::new(),
+                },
             };
             Some((service.listen, Arc::new(settings)))
         });

@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::HeaderMap;
 use hyper::body::{Body, Frame, SizeHint};
+use lb_config::ForwardedFor;
 use tokio::time::{Sleep, sleep};
 
+use crate::headers;
 use crate::session::Session;
 use crate::source::{BodyError, Next, Source};
 
@@ -39,6 +41,7 @@ struct State {
     /// All data that was taken from `source`. `None` if that is too much.
     copy: Option<Vec<Bytes>>,
     trailers: Option<HeaderMap>,
+    forwarded_for: ForwardedFor,
     has_ended: bool,
     is_broken: bool,
     /// True once no further attempt can follow.
@@ -51,7 +54,7 @@ struct State {
 }
 
 impl Upload {
-    pub(crate) fn new(source: Source, session: &Rc<Session>) -> Self {
+    pub(crate) fn new(source: Source, session: &Rc<Session>, forwarded_for: ForwardedFor) -> Self {
         session.is_uploading.set(!source.is_end_stream());
         Self(session.is_uploading.get().then(|| {
             Rc::new(RefCell::new(State {
@@ -60,6 +63,7 @@ impl Upload {
                 source,
                 copy: Some(Vec::new()),
                 trailers: None,
+                forwarded_for,
                 has_ended: false,
                 is_broken: false,
                 is_last_attempt: false,
@@ -136,7 +140,17 @@ impl State {
         }
     }
 
-    fn record(&mut self, next: Next) -> Next {
+    fn record(&mut self, mut next: Next) -> Next {
+        // Some servers add the trailers to the headers.
+        if self.forwarded_for == ForwardedFor::Replace
+            && let Some(Ok(frame)) = &mut next
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            headers::remove_forwarded_for(trailers);
+            if trailers.is_empty() {
+                next = None;
+            }
+        }
         self.has_ended = self.is_last(&next);
         self.session.is_uploading.set(!self.has_ended);
         match &next {

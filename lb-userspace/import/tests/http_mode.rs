@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lb_config::{Algorithm, Config, Mode, Route, Service};
+use lb_config::{Algorithm, Config, ForwardedFor, Mode, Route, Service};
 use lb_import::{ImportOptions, InputFile, import, import_directly};
 
 const SERVERS: &str = "server a 10.0.0.1:81 check port 91\n server b 10.0.0.2:81 check port 91";
@@ -320,12 +320,13 @@ fn forwardfor_selects_the_mode_only_with_improve() {
     } = improve(&text);
     assert_eq!(
         (service.mode, service.forwarded_for, &*warnings),
-        (Mode::Http, true, "")
+        (Mode::Http, ForwardedFor::Append, "")
     );
     assert_eq!(service.answer_timeout, Some(Duration::from_secs(5)));
 
     let with_exception = improve(&listen("option forwardfor except 127.0.0.0/8"));
-    assert!(with_exception.service.forwarded_for && with_exception.warnings.contains("exceptions"));
+    assert_eq!(with_exception.service.forwarded_for, ForwardedFor::Append);
+    assert!(with_exception.warnings.contains("exceptions"));
     for text in [
         listen(""),
         listen("option forwardfor header X-Real-IP"),
@@ -335,11 +336,8 @@ fn forwardfor_selects_the_mode_only_with_improve() {
         assert_eq!(improve(&text).service.mode, Mode::Nat, "{text}");
     }
     // This service has the mode anyway.
-    assert!(
-        convert(&file(RULES, "", "option forwardfor"))
-            .service
-            .forwarded_for
-    );
+    let split = convert(&file(RULES, "", "option forwardfor"));
+    assert_eq!(split.service.forwarded_for, ForwardedFor::Append);
 }
 
 /// Returns a section with these options in its `bind` line, and for its servers.

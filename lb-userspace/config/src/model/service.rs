@@ -55,8 +55,13 @@ pub struct Service {
     pub read_paths: Vec<String>,
     /// In the mode `http`: paths whose requests are writes, whatever their method.
     pub write_paths: Vec<String>,
-    /// In the mode `http`: whether the client's address is appended to `X-Forwarded-For`.
-    pub forwarded_for: bool,
+    /// In the mode `http`: how the client's address is put into `X-Forwarded-For`.
+    pub forwarded_for: ForwardedFor,
+    /// The networks of clients to which `forwarded_for` does not apply.
+    pub forwarded_for_except: Vec<IpNet>,
+    /// In the mode `http`: whether a redirect to the same target on a server of the pool proves that
+    /// the request was not applied. Default true.
+    pub redirect_is_refusal: bool,
     /// In the mode `http`: how long a server may take until its answer begins. `None`: no limit.
     #[serde(serialize_with = "print::duration")]
     pub answer_timeout: Option<Duration>,
@@ -159,6 +164,38 @@ impl Service {
     pub fn server_address(&self, address: SocketAddr) -> SocketAddr {
         let port = self.server_port.unwrap_or(address.port());
         SocketAddr::new(address.ip(), port)
+    }
+}
+
+/// How the client's address is put into the header `X-Forwarded-For`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ForwardedFor {
+    /// The header passes unchanged.
+    #[default]
+    Off,
+    /// The address follows those that the client has sent.
+    Append,
+    /// The address replaces those that the client has sent.
+    Replace,
+    /// Only a request without the header gets the address.
+    IfNone,
+}
+
+impl ForwardedFor {
+    /// The word for [`Self::Replace`].
+    pub const REPLACE: &str = "replace";
+    /// The word for [`Self::IfNone`].
+    pub const IF_NONE: &str = "if-none";
+}
+
+impl Serialize for ForwardedFor {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Off => out.serialize_bool(false),
+            Self::Append => out.serialize_bool(true),
+            Self::Replace => out.serialize_str(Self::REPLACE),
+            Self::IfNone => out.serialize_str(Self::IF_NONE),
+        }
     }
 }
 

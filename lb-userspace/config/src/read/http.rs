@@ -3,12 +3,13 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use toml::Spanned;
 use toml::de::DeValue;
 
 use super::pool::ParsedPool;
-use crate::model::{Mode, Route};
-use crate::parser::fields::Fields;
+use crate::model::{ForwardedFor, Mode, Route};
+use crate::parser::fields::{Fields, type_name};
 use crate::parser::value;
 
 const ANSWER_TIMEOUT_RANGE: RangeInclusive<Duration> =
@@ -20,7 +21,9 @@ pub(super) struct HttpKeys {
     pub(super) reads: Option<Spanned<Route>>,
     pub(super) read_paths: Vec<String>,
     pub(super) write_paths: Vec<String>,
-    pub(super) forwarded_for: bool,
+    pub(super) forwarded_for: ForwardedFor,
+    pub(super) forwarded_for_except: Vec<IpNet>,
+    pub(super) redirect_is_refusal: Option<bool>,
     pub(super) answer_timeout: Option<Duration>,
 }
 
@@ -31,6 +34,8 @@ pub(super) fn read(fields: &mut Fields<'_>, mode: Mode, pool: Option<&ParsedPool
             "read_paths",
             "write_paths",
             "forwarded_for",
+            "forwarded_for_except",
+            "redirect_is_refusal",
             "answer_timeout",
         ];
         let reason = "only a service that reads HTTP requests can use this; set mode = \"http\"";
@@ -56,14 +61,43 @@ pub(super) fn read(fields: &mut Fields<'_>, mode: Mode, pool: Option<&ParsedPool
         );
         fields.report(&path.span(), reason);
     }
+    let (forwarded_for, forwarded_for_except) = read_forwarded_for(fields);
     HttpKeys {
         reads,
         read_paths: read_paths.into_iter().map(Spanned::into_inner).collect(),
         write_paths: write_paths.into_iter().map(Spanned::into_inner).collect(),
-        forwarded_for: fields
-            .read("forwarded_for", value::boolean)
-            .unwrap_or(false),
+        forwarded_for,
+        forwarded_for_except,
+        redirect_is_refusal: fields.read("redirect_is_refusal", value::boolean),
         answer_timeout: fields.read("answer_timeout", value::duration(ANSWER_TIMEOUT_RANGE)),
+    }
+}
+
+/// Reads `forwarded_for` and `forwarded_for_except`.
+fn read_forwarded_for(fields: &mut Fields<'_>) -> (ForwardedFor, Vec<IpNet>) {
+    let rule = fields.read("forwarded_for", parse_forwarded_for);
+    let is_invalid = rule.is_none() && fields.peek("forwarded_for").is_some();
+    let rule = rule.unwrap_or_default();
+    let except = fields.read_list("forwarded_for_except", value::prefix);
+    if let Some(first) = except.first()
+        && rule == ForwardedFor::Off
+        && !is_invalid
+    {
+        let reason = "forwarded_for_except: no effect without forwarded_for; add forwarded_for = true, or remove it";
+        fields.report(&first.span(), reason);
+    }
+    (rule, except.into_iter().map(Spanned::into_inner).collect())
+}
+
+fn parse_forwarded_for(value: &DeValue<'_>) -> Result<ForwardedFor, String> {
+    let values = "true, false, \"replace\" or \"if-none\"";
+    match (value.as_bool(), value.as_str()) {
+        (Some(false), _) => Ok(ForwardedFor::Off),
+        (Some(true), _) => Ok(ForwardedFor::Append),
+        (_, Some(ForwardedFor::REPLACE)) => Ok(ForwardedFor::Replace),
+        (_, Some(ForwardedFor::IF_NONE)) => Ok(ForwardedFor::IfNone),
+        (_, Some(text)) => Err(format!("unknown value \"{text}\"; write {values}")),
+        (None, None) => Err(format!("expected {values}, found {}", type_name(value))),
     }
 }
 

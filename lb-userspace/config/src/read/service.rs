@@ -143,6 +143,8 @@ pub(super) fn read(
             read_paths: http.read_paths.clone(),
             write_paths: http.write_paths.clone(),
             forwarded_for: http.forwarded_for,
+            forwarded_for_except: http.forwarded_for_except.clone(),
+            redirect_is_refusal: http.redirect_is_refusal.unwrap_or(true),
             answer_timeout: http.answer_timeout,
             local_clients: local_clients.unwrap_or(LocalPath::Proxy),
             proxy_fallback,

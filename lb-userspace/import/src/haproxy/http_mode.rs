@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use lb_config::{CheckKind, Mode, Route, StatusRange};
+use lb_config::{CheckKind, ForwardedFor, Mode, Route, StatusRange};
 
 use super::proxy::Proxy;
 use super::versions;
@@ -163,7 +163,7 @@ fn set_forwarded_for(sections: &[&Proxy], service: &mut Service, notes: &mut Not
             line.report_omitted(&DIRECTIVES.haproxy_sections, notes);
             continue;
         }
-        service.keys.forwarded_for = Some(true);
+        service.keys.forwarded_for = Some(ForwardedFor::Append);
         let mut words = line.words.iter();
         if words.any(|word| word == "except" || word == "if-none") {
             let reason = "`lb` appends the client's address to each request, without exceptions";

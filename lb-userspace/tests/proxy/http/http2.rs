@@ -525,6 +525,29 @@ fn the_preface_can_follow_the_header_of_another_balancer() {
 }
 
 #[test]
+fn no_forged_address_survives_replace() {
+    let (servers, agent) = cluster::<1>(&format!("{TO_LEADER}forwarded_for = 'replace'"));
+    run(async {
+        let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
+        let forged = [("x-forwarded-for", "forged"), ("x_forwarded_for", "forged")];
+        for others in [&[][..], &[("sum", "7")]] {
+            let (_response, mut body) = client.open(WRITE, &forged);
+            body.send_data("question".into(), false).unwrap();
+            let trailers = headers(&[&forged[..], others].concat());
+            body.send_trailers(trailers).unwrap();
+            let mut call = nodes.next().await;
+            let head = call.request.headers();
+            assert_eq!(head["x-forwarded-for"], "127.0.0.1");
+            assert!(head.values().all(|value| value != "forged"), "{head:?}");
+            let body = call.request.body_mut();
+            assert_eq!(read_body(body).await.unwrap(), b"question");
+            let trailers = body.trailers().await.unwrap();
+            assert_eq!(trailers.unwrap_or_default(), headers(others));
+        }
+    });
+}
+
+#[test]
 fn a_client_that_cancels_too_many_streams_has_to_reconnect() {
     let (servers, agent) = cluster::<1>(TO_LEADER);
     run(async {

@@ -1,6 +1,7 @@
 //! Tests `mode = "http"`. The tests play both the client and the servers, byte by byte.
 
 mod faults;
+mod forwarded_for;
 mod http2;
 mod operations;
 mod repeats;

@@ -43,6 +43,41 @@ fn the_client_gets_the_last_refusal_when_the_retries_are_used_up() {
 }
 
 #[test]
+fn the_client_gets_a_redirect_that_is_no_refusal() {
+    let (servers, agent) = cluster::<2>(&format!("{TO_LEADER}redirect_is_refusal = false"));
+    let location = format!("location: http://{}/kv\r\n", servers[1].address());
+    for request in [PUT, GET] {
+        let client = ask(&agent, request);
+        reply(&servers, &failure(421, "", ""));
+        reply(&servers, &failure(307, &location, ""));
+        assert!(expect_status(&client, 307).contains(&location));
+    }
+}
+
+#[test]
+fn without_retries_no_read_is_sent_twice() {
+    let (servers, agent) = cluster::<2>(&format!("{SPREAD}retries = 0"));
+    let location = format!("location: http://{}/kv\r\n", servers[0].address());
+    let client = connect(agent.address());
+    for (answer, status) in [
+        (&*failure(307, &location, ""), 307),
+        (&failure(503, "", "busy"), 503),
+        ("", 502),
+    ] {
+        send(&client, GET);
+        reply(&servers, answer);
+        expect_status(&client, status);
+    }
+    // So it takes no connection that its server may be closing.
+    send(&client, GET);
+    let (_, old, _) = receive(&servers);
+    send(&old, OK_AND_KEEP);
+    expect_status(&client, 200);
+    thread::sleep(Duration::from_millis(600));
+    assert_eq!(servers_of(&servers, &client, &[GET]), [1]);
+}
+
+#[test]
 fn a_write_that_may_have_been_applied_is_not_repeated() {
     let (servers, agent) = cluster::<2>(&format!("{TO_LEADER}answer_timeout = '5m'"));
     let client = ask(&agent, PUT);
