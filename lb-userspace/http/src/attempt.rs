@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use http::request::Parts;
-use http::{Request, Response, StatusCode, Version};
+use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use lb_common::wire::proxy_header::Header;
 use lb_engine::ClientFailure;
@@ -30,7 +30,7 @@ use crate::session::Session;
 use crate::settings::Settings;
 use crate::source::Source;
 use crate::upload::{Sending, Upload};
-use crate::upstream::Upstream;
+use crate::upstream::{Reuse, Upstream};
 
 /// Time that a server has to accept a connection before another one is tried.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
@@ -88,19 +88,7 @@ impl Message {
         if self.wishes.logs_in {
             session.login.set(Some(server));
         }
-        // A read that cannot be repeated must not meet the server's FIN either.
-        let kind = match terms.may_repeat {
-            true => self.kind,
-            false => Kind::Write,
-        };
-        let idle = match session.is_private() {
-            // A login would be lost with its connection.
-            true if session.login.get().is_some() => session.own_upstreams.take(server, Kind::Read),
-            _ if terms.needs_new_connection => None,
-            true => session.own_upstreams.take(server, kind),
-            false => session.worker.upstreams.take(server, kind),
-        };
-        let upstream = match idle {
+        let upstream = match self.take_idle(server, terms) {
             Some(upstream) => {
                 session.with_lease(|lease| lease.count_connected(None));
                 Ok(upstream)
@@ -121,11 +109,13 @@ impl Message {
                 self.upgrade(response, upstream)
             }
             Ok(response) => {
+                let failure = self.find_failure(&response);
+                upstream.restrict(self.reuse_after(response.status(), failure));
                 let mut response =
                     response.map(|body| Answer::new(Source::Http1(body), Some(upstream)));
                 *response.version_mut() = Version::HTTP_11;
                 headers::prepare_answer(response.headers_mut());
-                self.judge(response, terms).await
+                self.judge(response, failure, terms).await
             }
             Err(failure) => {
                 let is_unsent = !upstream.has_sent && self.upload.is_repeatable();
@@ -137,6 +127,52 @@ impl Message {
         }
     }
 
+    /// Returns an idle connection to the server that the request may use. The client's own come first.
+    fn take_idle(&self, server: SocketAddr, terms: Terms<'_>) -> Option<Box<Upstream>> {
+        let session = &self.session;
+        // A login would be lost with its connection.
+        if session.login.get().is_some() {
+            return session.own_upstreams.take(server, Kind::Read);
+        }
+        if terms.needs_new_connection {
+            return None;
+        }
+        // A read that cannot be repeated must not meet the server's FIN either.
+        let kind = match terms.may_repeat {
+            true => self.kind,
+            false => Kind::Write,
+        };
+        match session.own_upstreams.take(server, kind) {
+            None if !session.is_private() => session.worker.upstreams.take(server, kind),
+            own => own,
+        }
+    }
+
+    /// Returns which requests may follow on the connection that has carried this one.
+    ///
+    /// A server can answer without reading the body, and then takes that body for the start of the next
+    /// request. Nothing on the connection shows that.
+    fn reuse_after(&self, status: StatusCode, failure: Option<Failure>) -> Reuse {
+        if !self.upload.has_body() {
+            return match self.session.is_private() {
+                true => Reuse::SameClient,
+                false => Reuse::AnyClient,
+            };
+        }
+        // A login with NTLM passes through the status 401, and ends with its connection.
+        let is_rejected =
+            matches!(status.as_u16(), 401 | 403 | 405 | 413) && self.session.login.get().is_none();
+        let is_body_unusual = matches!(
+            self.head.method,
+            Method::GET | Method::HEAD | Method::OPTIONS | Method::DELETE
+        );
+        // After a failure, `lb` itself may send the next request.
+        match failure.is_some() || is_rejected || is_body_unusual {
+            true => Reuse::Never,
+            false => Reuse::SameClient,
+        }
+    }
+
     /// Drops a connection if its server was replaced meanwhile, because that must not get a write.
     pub(crate) fn unless_replaced<T>(&self, connection: Result<T, Failure>) -> Result<T, Failure> {
         match self.session.with_lease(|lease| lease.time_after_reset()) {
@@ -145,11 +181,21 @@ impl Message {
         }
     }
 
-    /// Decides whether the answer of a server is a failure.
-    pub(crate) async fn judge(&self, response: Response<Answer>, terms: Terms<'_>) -> Outcome {
+    /// Returns the failure that the head of a server's answer shows.
+    pub(crate) fn find_failure<B>(&self, response: &Response<B>) -> Option<Failure> {
         let (uri, servers) = (&self.head.uri, &self.settings.authorities);
-        let status = grpc::effective_status(&response);
-        match repeat::failure_in_head(status, response.headers(), uri, servers) {
+        let status = grpc::effective_status(response);
+        repeat::failure_in_head(status, response.headers(), uri, servers)
+    }
+
+    /// Returns the outcome of an answer. `failure` is the result of [`Self::find_failure`].
+    pub(crate) async fn judge(
+        &self,
+        response: Response<Answer>,
+        failure: Option<Failure>,
+        terms: Terms<'_>,
+    ) -> Outcome {
+        match failure {
             Some(failure) => Box::pin(self.read_failure(response, failure, terms)).await,
             None => Outcome::Answered(response),
         }

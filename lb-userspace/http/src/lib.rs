@@ -25,6 +25,7 @@ mod repeat;
 mod session;
 mod settings;
 mod source;
+mod source_ports;
 mod target;
 mod upload;
 mod upstream;

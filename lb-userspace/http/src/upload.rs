@@ -74,6 +74,10 @@ impl Upload {
         }))
     }
 
+    pub(crate) const fn has_body(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Returns true if the whole body can still be sent from its start.
     pub(crate) fn is_repeatable(&self) -> bool {
         self.0

@@ -1,4 +1,4 @@
-//! Connections to servers, and those that a thread keeps for the next request.
+//! Connections to servers, and those that a thread or a client keeps for the next request.
 //!
 //! A connection has no task of its own: the client's task polls it, which saves two switches for each
 //! request. So nothing polls an idle connection, and its end is found when it is taken, or by the sweep.
@@ -22,6 +22,7 @@ use tokio::net::TcpStream;
 use crate::classify::Kind;
 use crate::client_io::{BUFFER_MAX, reset_on_close};
 use crate::session::Session;
+use crate::source_ports;
 use crate::upload::Sending;
 
 /// Servers close idle connections, some after 2 s. A write on a connection that is just being closed would
@@ -33,6 +34,14 @@ pub(crate) const IDLE_TIME: Duration = Duration::from_secs(3);
 
 /// Silence before the first keepalive, as for clients.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
+
+/// Which requests a connection may carry next. Each value allows fewer than the previous one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reuse {
+    AnyClient,
+    SameClient,
+    Never,
+}
 
 /// A connection to a server. If it is dropped in the middle of a request, the server gets a RST, and no
 /// bytes that were still waiting.
@@ -49,6 +58,7 @@ pub(crate) struct Upstream {
     pub(crate) has_sent: bool,
     /// The session whose request it carries.
     session: Option<Rc<Session>>,
+    reuse: Reuse,
     last_used: Instant,
 }
 
@@ -73,6 +83,7 @@ impl Upstream {
             bytes,
             has_sent,
             session,
+            reuse: Reuse::AnyClient,
             last_used,
         }))
     }
@@ -81,6 +92,11 @@ impl Upstream {
     pub(crate) fn assign(&mut self, session: &Rc<Session>) {
         session.source.set(Some(self.source));
         (self.session, self.has_sent) = (Some(Rc::clone(session)), false);
+    }
+
+    /// Limits the requests that it may carry, for the rest of its life.
+    pub(crate) fn restrict(&mut self, reuse: Reuse) {
+        self.reuse = self.reuse.max(reuse);
     }
 
     /// Moves bytes in both directions, as far as that is possible now.
@@ -115,18 +131,16 @@ impl Upstream {
             return;
         };
         self.last_used = Instant::now();
-        if self.has_ended {
-            self.close();
-        } else if session.is_private() {
-            session.own_upstreams.put(self);
-        } else {
-            session.worker.upstreams.put(self);
+        match self.reuse {
+            Reuse::AnyClient if !self.has_ended => session.worker.upstreams.put(self),
+            Reuse::SameClient if !self.has_ended => session.own_upstreams.put(self),
+            _ => self.close(),
         }
     }
 
-    /// Closes it with a FIN, which the server does not log as an error.
+    /// Closes it between two requests.
     fn close(self: Box<Self>) {
-        reset_on_close(&self.connection.into_parts().io.inner().stream, false);
+        self.connection.into_parts().io.inner().prepare_close();
     }
 
     /// Returns true if the server has sent a frame SETTINGS or GOAWAY in place of an answer.
@@ -204,6 +218,7 @@ impl Upstreams {
 /// The socket of a server.
 pub(crate) struct ServerIo {
     stream: TcpStream,
+    server: SocketAddr,
     bytes: Rc<Cell<[u64; 2]>>,
     /// A server can answer early, and close its socket in the middle of an upload. So this error is only
     /// reported after all that it has sent.
@@ -229,10 +244,18 @@ impl ServerIo {
         stream.write_all(header).await?;
         let io = Self {
             stream,
+            server,
             bytes: Rc::default(),
             write_error: None,
         };
         Ok((io, source))
+    }
+
+    /// Lets the connection end with a FIN, unless the source ports would become scarce.
+    fn prepare_close(&self) {
+        if source_ports::admit_fin(self.server) {
+            reset_on_close(&self.stream, false);
+        }
     }
 
     fn count(&self, direction: usize, length: usize) {
@@ -297,7 +320,7 @@ impl AsyncWrite for ServerIo {
 
     /// h2 calls this after its GOAWAY.
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        reset_on_close(&self.stream, false);
+        self.prepare_close();
         Poll::Ready(Ok(()))
     }
 }

@@ -66,7 +66,8 @@ impl Message {
                 let mut response =
                     response.map(|body| Answer::new(Source::Http2(Received::new(body)), None));
                 response.body_mut().upload = upload.map(Box::new);
-                self.judge(response, terms).await
+                let failure = self.find_failure(&response);
+                self.judge(response, failure, terms).await
             }
             Err(failure) => {
                 if failure == Failure::Lost {

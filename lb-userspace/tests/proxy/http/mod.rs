@@ -5,6 +5,7 @@ mod forwarded_for;
 mod http2;
 mod operations;
 mod repeats;
+mod reuse;
 mod unchanged;
 
 use std::io::{Read as _, Write as _};
