@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
@@ -38,6 +39,14 @@ pub(crate) fn is_call(headers: &HeaderMap) -> bool {
         .get(CONTENT_TYPE)
         .and_then(|value| value.as_bytes().strip_prefix(CONTENT.as_bytes()));
     subtype.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
+}
+
+/// Returns true if these first parts of a body contain a whole message.
+pub(crate) fn has_whole_message(parts: &[Bytes]) -> bool {
+    // A message begins with a flag, and four bytes for its length.
+    let length_bytes = parts.iter().flatten().skip(1).take(4);
+    let length = length_bytes.fold(0, |length, &byte| length << 8 | u64::from(byte));
+    parts.iter().map(|part| part.len() as u64).sum::<u64>() >= 5 + length
 }
 
 /// Returns the trailers that end a call. `message` must be printable ASCII without `%`.

@@ -16,7 +16,7 @@ pub(crate) enum Failure {
     Unsent,
     /// The server has accepted the connection, but not HTTP/2.
     NoHttp2,
-    /// The server has refused the stream, or has sent a GOAWAY before it.
+    /// The server has sent a GOAWAY before the stream, or a `REFUSED_STREAM` that can be believed.
     Unprocessed,
     /// The server has answered that it does not lead, and so has not applied the request.
     Refused,

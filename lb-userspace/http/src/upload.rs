@@ -13,9 +13,9 @@ use hyper::body::{Body, Frame, SizeHint};
 use lb_config::ForwardedFor;
 use tokio::time::{Sleep, sleep};
 
-use crate::headers;
 use crate::session::Session;
 use crate::source::{BodyError, Next, Source};
+use crate::{grpc, headers};
 
 /// The largest body that can be repeated.
 const COPY_MAX: usize = 1 << 20;
@@ -83,6 +83,15 @@ impl Upload {
         self.0
             .as_ref()
             .is_none_or(|state| state.borrow().copy.is_some())
+    }
+
+    /// Returns true if a server may have got enough to apply the request: the whole body, or in a call of
+    /// gRPC, which can be a stream of writes, a whole message.
+    pub(crate) fn may_be_applied(&self, is_call: bool) -> bool {
+        self.0.as_ref().is_none_or(|state| {
+            let state = state.borrow();
+            state.has_ended || is_call && state.copy.as_deref().is_none_or(grpc::has_whole_message)
+        })
     }
 
     /// Returns true if the client has sent an invalid body, or only a part.

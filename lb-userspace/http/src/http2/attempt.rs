@@ -9,9 +9,10 @@ use h2::Reason;
 use hyper::body::Body as _;
 
 use super::pipe::Break;
-use super::{Channels, Pipe, Received};
+use super::{Channel, Channels, Pipe, Received};
 use crate::answer::{Answer, OwnError};
 use crate::attempt::{Message, Outcome, Terms};
+use crate::classify::Kind;
 use crate::grpc;
 use crate::repeat::Failure;
 use crate::session::Session;
@@ -59,7 +60,9 @@ impl Message {
         let mut upload = has_body.then(|| Pipe::new(body, stream));
         let poll_response = |context: &mut Context<'_>| {
             drive_upload(&mut upload, session, context);
-            Pin::new(&mut response).poll(context).map_err(to_failure)
+            Pin::new(&mut response)
+                .poll(context)
+                .map_err(|error| self.to_failure(&error))
         };
         match self.await_head(terms, poll_response).await {
             Ok(response) => {
@@ -75,6 +78,23 @@ impl Message {
                 }
                 Outcome::Failed(failure, None)
             }
+        }
+    }
+
+    /// Returns what the error of a stream proves.
+    fn to_failure(&self, error: &h2::Error) -> Failure {
+        let channel = self.session.channel.borrow();
+        // HAProxy also sends this code if its own server has closed the connection without an answer.
+        let is_refused = error.reason() == Some(Reason::REFUSED_STREAM)
+            && (self.kind == Kind::Read
+                || !self
+                    .upload
+                    .may_be_applied(grpc::is_call(&self.head.headers))
+                || channel.as_deref().is_some_and(Channel::has_got_goaway));
+        // h2 only reports a server's GOAWAY to the streams beyond it (RFC 9113, 8.7).
+        match error.is_remote() && (error.is_go_away() || is_refused) {
+            true => Failure::Unprocessed,
+            false => Failure::Closed,
         }
     }
 }
@@ -97,14 +117,5 @@ pub(super) fn drive_upload(
             pipe.stream.send_reset(Reason::CANCEL);
         }
         *upload = None;
-    }
-}
-
-/// h2 only reports a server's GOAWAY to the streams beyond it (RFC 9113, 8.7).
-fn to_failure(error: h2::Error) -> Failure {
-    let is_unprocessed = error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM);
-    match error.is_remote() && is_unprocessed {
-        true => Failure::Unprocessed,
-        false => Failure::Closed,
     }
 }

@@ -117,6 +117,12 @@ impl Channel {
         }
     }
 
+    pub(super) fn has_got_goaway(&self) -> bool {
+        let context = &mut Context::from_waker(Waker::noop());
+        let readiness = self.sender.clone().poll_ready(context);
+        matches!(readiness, Poll::Ready(Err(error)) if error.is_go_away() && error.is_remote())
+    }
+
     /// Returns false after a GOAWAY, too.
     fn is_open(&self) -> bool {
         let context = &mut Context::from_waker(Waker::noop());

@@ -332,6 +332,69 @@ fn stalled_streams_of_small_messages_do_not_end_their_connection() {
     });
 }
 
+/// Accepts a connection without h2, and reads its first call.
+fn accept_call(server: &Server) -> TcpStream {
+    let mut stream = server.accept();
+    stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).unwrap();
+    let mut received = Vec::new();
+    while !received.ends_with(b"question") {
+        received.push(0);
+        stream
+            .read_exact(received.last_chunk_mut::<1>().unwrap())
+            .unwrap();
+    }
+    stream
+}
+
+#[test]
+fn a_refused_stream_only_proves_that_a_whole_write_was_not_applied_after_a_goaway() {
+    let (servers, agent) = cluster::<1>(&keys());
+    run(async {
+        let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
+        let response = client.call(WRITE);
+        let mut first = accept_call(&servers[0]);
+        // This GOAWAY only announces the end, and excludes no stream.
+        let goaway = [0, 0, 8, 7, 0, 0, 0, 0, 0, 127, 255, 255, 255, 0, 0, 0, 0];
+        let refusal = [0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 7];
+        first.write_all(&[&goaway[..], &refusal].concat()).unwrap();
+        nodes.next().await.succeed().await;
+        assert_eq!(status(response).await, "0");
+
+        let (grpc, plain, message) = ("application/grpc", "text/plain", "\0\0\0\0\x02ab");
+        for (path, content, body, is_end, is_repeated) in [
+            (READ, grpc, message, true, true),
+            (WRITE, grpc, message, true, false),
+            (WRITE, grpc, message, false, false),
+            (WRITE, grpc, &message[..6], false, true),
+            (WRITE, plain, message, true, false),
+            (WRITE, plain, message, false, true),
+        ] {
+            let (response, mut upload) = client.open(path, &[("content-type", content)]);
+            upload.send_data(body.into(), is_end).unwrap();
+            let mut call = nodes.next().await;
+            let received = call.request.body_mut();
+            assert_eq!(received.data().await.unwrap().unwrap(), body);
+            assert!(!is_end || received.data().await.is_none());
+            call.respond.send_reset(Reason::REFUSED_STREAM);
+            match (is_repeated, content == grpc) {
+                (true, _) => {
+                    nodes.next().await.fail("5", "repeated");
+                    assert_eq!(
+                        response.await.unwrap().headers()["grpc-message"],
+                        "repeated"
+                    );
+                }
+                (false, true) => {
+                    let response = response.await.unwrap();
+                    let message = response.headers()["grpc-message"].to_str().unwrap();
+                    assert!(message.ends_with("may have been applied"), "{message}");
+                }
+                (false, false) => assert_eq!(response.await.unwrap().status(), 502),
+            }
+        }
+    });
+}
+
 #[test]
 fn a_write_is_repeated_only_if_it_was_not_applied() {
     let (servers, agent) = cluster::<1>(TO_LEADER);
@@ -339,15 +402,7 @@ fn a_write_is_repeated_only_if_it_was_not_applied() {
         let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
         // This server has got the stream, but its GOAWAY says that it has processed none.
         let response = client.call(WRITE);
-        let mut first = servers[0].accept();
-        first.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).unwrap();
-        let mut received = Vec::new();
-        while !received.ends_with(b"question") {
-            received.push(0);
-            first
-                .read_exact(received.last_chunk_mut::<1>().unwrap())
-                .unwrap();
-        }
+        let mut first = accept_call(&servers[0]);
         first
             .write_all(&[&[0, 0, 8, 7][..], &[0; 13]].concat())
             .unwrap();
@@ -355,11 +410,6 @@ fn a_write_is_repeated_only_if_it_was_not_applied() {
         assert_eq!(status(response).await, "0");
 
         let response = client.call(WRITE);
-        nodes
-            .next()
-            .await
-            .respond
-            .send_reset(Reason::REFUSED_STREAM);
         nodes.next().await.fail("9", "not_leader");
         nodes.next().await.succeed().await;
         assert_eq!(status(response).await, "0");
