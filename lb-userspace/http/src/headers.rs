@@ -116,11 +116,18 @@ fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     values.flat_map(|value| value.split(',')).map(str::trim)
 }
 
-/// Returns the protocols that the client offers. Java's client offers `h2c` with each request, after which
-/// all its requests would stay on one server.
+/// Returns true for a protocol that would only carry the same requests in another way. Java's client offers
+/// `h2c` with each request, and Apache HttpClient `TLS/1.2` with each GET. These would all count as writes,
+/// and if a server accepted, the further requests would bypass `lb`'s rules.
+fn is_transport(protocol: &str) -> bool {
+    let name = protocol.split_once('/').map_or(protocol, |(name, _)| name);
+    let transports = ["h2c", "h2", "http", "tls"];
+    transports.iter().any(|it| name.eq_ignore_ascii_case(it))
+}
+
+/// Returns the protocols that the client offers, without those of [`is_transport`].
 fn requested_upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
-    let protocols =
-        tokens(headers, UPGRADE).filter(|it| !it.is_empty() && !it.eq_ignore_ascii_case("h2c"));
+    let protocols = tokens(headers, UPGRADE).filter(|it| !it.is_empty() && !is_transport(it));
     let protocols = Vec::from_iter(protocols);
     let is_requested = !protocols.is_empty()
         && tokens(headers, CONNECTION).any(|it| it.eq_ignore_ascii_case("upgrade"));
@@ -200,6 +207,13 @@ mod tests {
         );
         assert!(wishes.is_upgrade);
         assert_eq!(lines, ["connection: Upgrade", "upgrade: websocket"]);
+    }
+
+    #[test]
+    fn only_the_offers_of_another_transport_are_removed() {
+        let offer = "TLS/1.3, tls/1.0, TLS, HTTP/2.0, h2, SPDY/3.1, tlsx";
+        let (_, lines) = prepare(&[("connection", "Upgrade"), ("upgrade", offer)], None);
+        assert_eq!(lines, ["connection: Upgrade", "upgrade: SPDY/3.1, tlsx"]);
     }
 
     #[test]

@@ -148,8 +148,9 @@ fn one_connection_writes_to_the_leader_and_reads_from_each_replica() {
     ));
     let client = connect(agent.address());
     let java = "GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AA\r\n\r\n";
+    let apache = "GET / HTTP/1.1\r\nHost: a\r\nUpgrade: TLS/1.2\r\nConnection: Upgrade\r\n\r\n";
     let range = PUT.replace("PUT /kv", "POST /range");
-    for read in [GET, java, &range] {
+    for read in [GET, java, apache, &range] {
         let mut readers = servers_of(&servers, &client, &[read; 4]);
         readers.sort_unstable();
         assert_eq!(readers, [1, 1, 2, 2], "{read}");
