@@ -41,6 +41,7 @@ tests:
       - { eval_time: 29m, alertname: LbPodsUnknown }
       - { eval_time: 29m, alertname: LbLoginRejected }
       - { eval_time: 29m, alertname: LbCannotSeeFailover }
+      - { eval_time: 29m, alertname: LbWritesStop }
       - { eval_time: 29m, alertname: LbAgentRestarts }
       - { eval_time: 29m, alertname: LbNoLeader }
       - { eval_time: 29m, alertname: LbLeaderChanges }
@@ -62,6 +63,7 @@ tests:
       - { series: 'lb_pool_pods_unknown{instance="b", pool="kv"}', values: '1x25' }
       - { series: 'lb_pool_rejected_logins{instance="b", pool="kv"}', values: '1x25' }
       - { series: 'lb_pool_unchecked{instance="b", pool="kv"}', values: '1x25' }
+      - { series: 'lb_pool_writes_stop_seconds{instance="b", pool="kv"}', values: '90-10x9 0x15' }
       - { series: 'process_start_time_seconds{job="lb", instance="c"}', values: '1x5 2x5 3x5 4x10' }
     alert_rule_test:
       - eval_time: 4m
@@ -105,7 +107,21 @@ tests:
           - exp_labels: { severity: critical, instance: b, pool: kv }
             exp_annotations:
               summary: "b: lb cannot see a failover of kv"
-              description: "No server can be checked, so the last leader keeps the writes. `lb status` shows the reason."
+              description: "No server can be checked, so a replaced leader could keep the writes. `lb status` shows the reason."
+      - eval_time: 0s
+        alertname: LbWritesStop
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: b, pool: kv }
+            exp_annotations:
+              summary: "b: the writes of kv stop in 1m 30s"
+              description: "Correct the password, token or certificate of the checks. `check.unchecked_timeout` sets this limit."
+      - eval_time: 4m
+        alertname: LbWritesStop
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: b, pool: kv }
+            exp_annotations:
+              summary: "b: the writes of kv have stopped"
+              description: "Correct the password, token or certificate of the checks. `check.unchecked_timeout` sets this limit."
       - eval_time: 4m
         alertname: LbLoginRejected
         exp_alerts:

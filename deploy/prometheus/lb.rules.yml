@@ -53,7 +53,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: lb cannot see a failover of {{ $labels.pool }}"
-          description: "No server can be checked, so the last leader keeps the writes. `lb status` shows the reason."
+          description: "No server can be checked, so a replaced leader could keep the writes. `lb status` shows the reason."
+
+      - alert: LbWritesStop # the checks are rejected, so the writes of a pool will stop, or have stopped
+        expr: lb_pool_writes_stop_seconds >= 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }}: the writes of {{ $labels.pool }} {{ if gt $value 0.0 }}stop in {{ $value | humanizeDuration }}{{ else }}have stopped{{ end }}"
+          description: "Correct the password, token or certificate of the checks. `check.unchecked_timeout` sets this limit."
 
       - alert: LbLoginRejected # a server rejects the login of the checks
         expr: lb_pool_rejected_logins > 0

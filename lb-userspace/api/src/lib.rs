@@ -383,6 +383,10 @@ pub struct PoolStatus {
     pub last_leader: Option<ServerName>,
     /// True if no server can be checked, so that a failover would not be seen.
     pub is_blind: bool,
+    /// While the checks are rejected: the time until `check.unchecked_timeout` stops the writes, or 0
+    /// if it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writes_stop_in_ms: Option<u64>,
     /// True if a switchover loses the writes of open connections, so that a pause with a command drains them.
     #[serde(default)]
     pub loses_writes_in_switchover: bool,

@@ -29,7 +29,7 @@ pub use parser::limits::{FILE_MAX, read_file};
 pub use parser::other_balancers::Program;
 pub use parser::problem::{LoadError, Problem, explain_io_error};
 pub use runtime::change::Change;
-pub use runtime::clock::Clock;
+pub use runtime::clock::{Clock, StartTime};
 pub use runtime::command::Command;
 pub use runtime::command_log::{CommandLog, DueCommand, Finished, ReportedCommand, Stamp};
 pub use runtime::overrides::{Override, Overrides, ServerKey};

@@ -185,6 +185,7 @@ fn missing_keys_get_the_documented_defaults() {
             rise: 2,
             fall: 3,
             space_failures: false,
+            unchecked_timeout: lb_config::UncheckedTimeout::After(Duration::from_mins(10)),
             init_state: InitState::Down,
             variables: Default::default(),
             agent: AgentCheck::default(),

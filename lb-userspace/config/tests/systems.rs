@@ -46,6 +46,24 @@ fn each_system_expands_to_a_file_with_the_same_meaning() {
 }
 
 #[test]
+fn the_time_without_checks_is_limited_if_a_replaced_leader_can_acknowledge_writes() {
+    use lb_config::UncheckedTimeout::{After, Off};
+    let timeout = |system, keys| parse(system, keys, "").pools["db"].check.unchecked_timeout;
+    for system in System::all() {
+        let name = system.name.as_str();
+        let expected = match name {
+            _ if !system.pool.contains_key("role") => continue,
+            "mysql" | "patroni" | "postgresql" | "redis" => After(Duration::from_mins(10)),
+            _ => Off,
+        };
+        assert_eq!(timeout(name, ""), expected, "{name}");
+        assert_eq!(timeout(name, "check.unchecked_timeout = 'off'"), Off);
+        let own = timeout(name, "check.unchecked_timeout = '5s'");
+        assert_eq!(own, After(Duration::from_secs(5)), "{name}");
+    }
+}
+
+#[test]
 fn a_single_pointer_to_the_members_is_printed_as_a_string() {
     for (system, line) in [
         ("patroni", r#"list = "/members""#),

@@ -340,6 +340,7 @@ impl Agent {
                 pool.route_candidates(),
                 pool.weights_and_limits(),
                 pool.is_starting(),
+                pool.has_stopped_writes(),
                 (pool.members.iter())
                     .map(|member| {
                         (

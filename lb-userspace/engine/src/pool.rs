@@ -18,6 +18,7 @@ pub(crate) mod route;
 pub(crate) mod suspicion;
 #[cfg(test)]
 mod tests;
+mod unchecked;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -27,7 +28,7 @@ use std::time::{Duration, Instant};
 use lb_api::CheckStats;
 use lb_config::{
     Breaker, Discover, IdentityCheck, Observe, PoolName, ReplicaTest, RoleCheck, Server,
-    ServerName, Service,
+    ServerName, Service, UncheckedTimeout,
 };
 
 use crate::action::{Action, Notice, ProblemSource};
@@ -37,6 +38,7 @@ use crate::pool::discovery::Discovery;
 use crate::pool::leadership::Leadership;
 use crate::pool::member::{Member, Proof};
 use crate::pool::route::RouteCandidate;
+use crate::pool::unchecked::Unchecked;
 use crate::record::Record;
 use crate::server::agent_check::Share;
 use crate::server::health::{Phase, Thresholds};
@@ -67,6 +69,8 @@ pub struct Pool {
     pub checks: CheckStats,
     /// True if it was reported that this host cannot check a server.
     has_missing_checks: bool,
+    /// Runs while rejected checks would hide a failover.
+    unchecked: Option<Unchecked>,
     /// True if the log has said that followers get no reads.
     has_reported_followers: bool,
     /// True while connections wait for a server of this pool.
@@ -82,6 +86,7 @@ pub(crate) struct PoolSettings {
     thresholds: Thresholds,
     fast_interval: Duration,
     space_failures: bool,
+    unchecked_timeout: UncheckedTimeout,
     /// How servers are asked for their roles, if at all.
     role: Option<RoleCheck>,
     identity: Option<IdentityCheck>,
@@ -108,6 +113,7 @@ impl PoolSettings {
             advice: Arc::new(pool.advice.clone()),
             fast_interval: check.fast_interval,
             space_failures: check.space_failures,
+            unchecked_timeout: check.unchecked_timeout,
             role: pool.role.clone(),
             identity: pool.identity.clone(),
             discover: pool.discover.clone(),
@@ -134,6 +140,7 @@ impl Pool {
             discovery: Discovery::default(),
             checks: CheckStats::default(),
             has_missing_checks: false,
+            unchecked: None,
             has_reported_followers: false,
             has_waiting_clients: false,
             leader_position: None,
@@ -405,12 +412,13 @@ impl Pool {
         if expired {
             self.update_leader(now, None, &mut actions);
         }
+        self.update_unchecked(now, &mut actions);
         actions
     }
 
     /// Returns true if no server can change its state by a timeout before `now`.
     pub fn can_skip_expiry(&self, now: Instant) -> bool {
-        self.no_expiry_before.is_some_and(|until| now < until)
+        self.unchecked.is_none() && self.no_expiry_before.is_some_and(|until| now < until)
     }
 
     /// Returns true if a timeout or slow start changes a server now. Otherwise, stores the earliest
@@ -420,7 +428,7 @@ impl Pool {
         let is_affected = |member: &Member| {
             member.slow_start != SlowStart::Finished || self.overdue(member, now, stalls).is_some()
         };
-        let any_affected = self.members.iter().any(is_affected);
+        let any_affected = self.unchecked.is_some() || self.members.iter().any(is_affected);
         let not_overdue = self.members.iter().filter(|member| !member.is_overdue);
         let oldest = not_overdue.map(|member| member.last_checked).min();
         self.no_expiry_before = oldest
@@ -446,6 +454,7 @@ impl Pool {
         self.leadership.first_checks_done |= !self.lacks_first_reports();
         if self.is_cluster() {
             self.update_verdicts(now, checked_now, actions);
+            self.update_unchecked(now, actions);
         }
         self.update_check_intervals(actions);
     }

@@ -244,6 +244,7 @@ pub fn status() -> Status {
             read_note: None,
             last_leader: None,
             is_blind: false,
+            writes_stop_in_ms: None,
             loses_writes_in_switchover: false,
             advice: Default::default(),
             name: "kv".into(),

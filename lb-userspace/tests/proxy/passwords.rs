@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
@@ -9,7 +10,7 @@ use crate::agent::{Agent, leader_and_agent};
 use crate::init::redis;
 use crate::own_service::agent_for;
 use crate::server::Port;
-use crate::wait_for;
+use crate::{connect, expect_reset, expect_text, wait_for};
 
 const PASSWORD: &str = "hunter22";
 
@@ -297,4 +298,59 @@ fn a_listed_member_gets_the_token_and_another_web_server_does_not() {
     wait_for_text_in_status(&agent, "that is recognized");
     wait_for("the token", || follower.has(PASSWORD).then_some(()));
     assert!(!stranger.has(PASSWORD));
+}
+
+#[test]
+fn a_rejected_password_stops_the_writes_after_a_countdown_that_outlasts_the_agent() {
+    let is_rejected = Arc::new(AtomicBool::new(false));
+    let servers = ["role:master", "role:slave\r\nmaster_link_status:up"].map(|info| {
+        let is_rejected = Arc::clone(&is_rejected);
+        Recorder::start(move |command| match command {
+            "SET" => b"+OK\r\n".into(),
+            _ if is_rejected.load(Ordering::Relaxed) => {
+                b"-NOAUTH Authentication required.\r\n".into()
+            }
+            _ => format!("${}\r\n{info}\r\n", info.len()).into(),
+        })
+    });
+    let mut agent = Agent::new(&[], "");
+    let configure = |agent: &Agent, timeout: &str| {
+        agent.configure_pool(&format!(
+            "system = 'redis'\nserver = ['{}', '{}']\nrole.sentinel = false
+            check.timeout = '60s'\ncheck.unchecked_timeout = '{timeout}'",
+            servers[0].address, servers[1].address
+        ));
+    };
+    let write = |mut client: &std::net::TcpStream| {
+        client.write_all(b"SET").unwrap();
+        expect_text(client, "+OK\r\n");
+    };
+    configure(&agent, "1h");
+    agent.run();
+    wait_for_text_in_status(&agent, "leader");
+    let client = connect(agent.address());
+    is_rejected.store(true, Ordering::Relaxed);
+    wait_for_text_in_status(&agent, "writes of p stop in 59m");
+    write(&client);
+
+    configure(&agent, "1s");
+    agent.lb(&["reload"]);
+    expect_reset(&client);
+    agent.stop(rustix::process::Signal::TERM);
+    configure(&agent, "1h");
+    agent.spawn();
+    wait_for_text_in_status(&agent, "writes of p stop in");
+    let status: lb_api::Status = agent.query("status");
+    let elapsed_ms = 3_600_000 - status.pools[0].writes_stop_in_ms.unwrap();
+    assert!(elapsed_ms > status.uptime_ms, "the time has started again");
+
+    configure(&agent, "1s");
+    agent.lb(&["reload"]);
+    wait_for_text_in_status(&agent, "writes of p have stopped");
+    agent.wait_for_targets(&[]);
+    is_rejected.store(false, Ordering::Relaxed);
+    agent.wait_for_status("the writes", |status| {
+        !status.services[0].targets.is_empty()
+    });
+    write(&connect(agent.address()));
 }

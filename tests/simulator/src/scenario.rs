@@ -88,6 +88,10 @@ words! {
         CutOver = "the old leader is stopped for the new cluster",
         /// It never becomes a candidate.
         IsolateNonVoter = "a node without a vote loses or regains its cluster",
+        /// It refuses new connections, and serves the open ones, as in a graceful stop.
+        CloseListener = "a server closes its listener",
+        /// As with an expired password. The logins of clients still work.
+        ToggleLogin = "the servers reject or accept the login of the checks",
     }
 }
 
@@ -182,13 +186,14 @@ impl Kind {
     /// compared if each seed keeps its scenario.
     const fn is_random(self) -> bool {
         use ServerStep::{
-            BuildBeside, CutOver, Hang, IsolateNonVoter, Pair, ResetReplica, StartAll,
-            ToggleReadOnly,
+            BuildBeside, CloseListener, CutOver, Hang, IsolateNonVoter, Pair, ResetReplica,
+            StartAll, ToggleLogin, ToggleReadOnly,
         };
         !matches!(
             self,
             Self::Server(Hang | Pair | ResetReplica | ToggleReadOnly)
                 | Self::Server(StartAll | BuildBeside | CutOver | IsolateNonVoter)
+                | Self::Server(CloseListener | ToggleLogin)
                 | Self::Balancer(BalancerStep::Reinstall)
         )
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use super::down::{lacks_credentials, only_leads_elsewhere};
 use super::join_names;
+use super::turned_away::end_of_writes;
 use crate::{CheckCause, CheckCode, CheckStatus, PoolStatus, ServerState, ServerStatus, Status};
 
 /// What is wrong with a pool or a server, in the order of the headline.
@@ -107,6 +108,7 @@ impl Status {
         let parts: Vec<String> = affected
             .iter()
             .map(|(problem, names)| problem.describe(names))
+            .chain(self.pools.iter().filter_map(end_of_writes))
             .collect();
         (!parts.is_empty()).then(|| parts.join("; "))
     }

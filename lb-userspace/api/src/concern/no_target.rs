@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use lb_config::{Mode, Route};
 
 use super::down::main_fix;
+use super::turned_away::{CHECKS_ACCOUNT, UNCHECKED_FIX};
 use super::{
     CHECK_RESULTS, Concern, IDENTITY, NO_LEADER, OVERRIDES, PODS, join_names, leader_advice,
     refusal, sentence, urgent_concern,
@@ -77,6 +78,11 @@ impl Status {
     /// Returns why a service has no target, and how to fix it.
     fn why_no_target(&self, service: &ServiceStatus, pool: &PoolStatus) -> Cause {
         let name = &pool.name;
+        if service.route == Route::Leader && pool.writes_stop_in_ms == Some(0) {
+            let reason =
+                format!("the checks of {name} have been rejected for check.unchecked_timeout");
+            return (reason, UNCHECKED_FIX.to_owned(), CHECKS_ACCOUNT);
+        }
         if let Some(cause) = self.servers_out_of_service(service, pool) {
             return cause;
         }

@@ -1,9 +1,35 @@
 //! Messages about servers that are full, or cannot be checked.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::{Concern, Urgency, important_concern, names_in_pool};
 use crate::{CheckCode, CheckStatus, PoolStatus, ServerState, ServerStatus, ServiceStatus, Status};
+
+pub(super) const CHECKS_ACCOUNT: &str = "guides/checks.md#trouble-with-the-checks-account";
+
+/// How to keep the writes, or to get them back.
+pub(super) const UNCHECKED_FIX: &str = "Correct the login or the certificate of the checks. If \
+    you accept that a replaced leader gets writes, set check.unchecked_timeout = \"off\" in the pool, \
+    and run `lb reload`.";
+
+/// Returns when the writes of a pool stop, as the end of a sentence, or `None` if they go on.
+pub(super) fn end_of_writes(pool: &PoolStatus) -> Option<String> {
+    Some(match pool.writes_stop_in_ms?.div_ceil(1000) {
+        0 => format!("writes of {} have stopped", pool.name),
+        seconds => {
+            let time = humantime::format_duration(Duration::from_secs(seconds));
+            format!("writes of {} stop in {time}", pool.name)
+        }
+    })
+}
+
+/// Returns the countdown. After its end, the message about the services without a target takes over.
+fn countdown(pool: &PoolStatus) -> Option<Concern> {
+    let end = end_of_writes(pool).filter(|_| pool.writes_stop_in_ms != Some(0))?;
+    let what = format!("The {end}, because lb cannot see a failover.");
+    Some(important_concern(what, UNCHECKED_FIX, CHECKS_ACCOUNT))
+}
 
 /// Why a server, or its check, is turned away.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,7 +49,7 @@ impl Cause {
         match self {
             Self::Full => "reference/health-checks.md#servers-that-take-no-new-clients",
             Self::Host => "reference/health-checks.md#servers-that-cannot-be-checked",
-            Self::Check | Self::NextLogin => "guides/checks.md#trouble-with-the-checks-account",
+            Self::Check | Self::NextLogin => CHECKS_ACCOUNT,
         }
     }
 }
@@ -66,7 +92,7 @@ impl Status {
                 Cause::Host | Cause::Check => important_concern(format!("lb cannot check {names}: {detail}."), effect(pool, &servers, cause), cause.section()),
             }
         });
-        concerns.collect()
+        countdown(pool).into_iter().chain(concerns).collect()
     }
 
     fn full_servers(&self, pool: &PoolStatus, servers: &[&ServerStatus], detail: &str) -> Concern {
@@ -116,9 +142,12 @@ fn effect(pool: &PoolStatus, servers: &[&ServerStatus], cause: Cause) -> String 
         (true, true) => "The cause is on this host. Servers are DOWN until their checks pass.",
         (true, false) => "The cause is on this host, so servers keep their state and their role.",
         (false, true) => "Servers are DOWN until their checks pass.",
+        (false, false) if pool.writes_stop_in_ms.is_some() => {
+            "Servers keep their state and their role."
+        }
         (false, false) => "Servers keep their state and their role, and no connection is reset.",
     };
-    match pool.is_blind && !are_all_down {
+    match pool.is_blind && !are_all_down && pool.writes_stop_in_ms != Some(0) {
         true => format!("{effect} After a failover, the old leader would keep the writes."),
         false => effect.to_owned(),
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use optfield::optfield;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use super::condition::{Condition, JsonTest, Pattern};
 use super::credentials::{Header, Login, Tls};
@@ -73,6 +73,9 @@ pub struct Check {
     /// If true, a failed check only counts towards `fall` if `fast_interval` has passed since the end
     /// of the last one that has counted.
     pub space_failures: bool,
+    /// How long the leader keeps the writes while the checks are rejected. Default: 10 minutes, or
+    /// off with `evidence = "raft"`.
+    pub unchecked_timeout: UncheckedTimeout,
     /// The state of a server before its first check. Default `down`.
     pub init_state: InitState,
     /// Settings for agent checks.
@@ -128,6 +131,7 @@ impl Check {
             rise: Self::RISE,
             fall: Self::FALL,
             space_failures: false,
+            unchecked_timeout: UncheckedTimeout::DEFAULT,
             init_state: InitState::Down,
             agent: AgentCheck::default(),
             observe: Observe::None,
@@ -161,6 +165,29 @@ impl Check {
         self.interval
             .max(self.fast_interval)
             .max(self.down_interval)
+    }
+}
+
+/// How long the last leader keeps the writes while rejected logins or certificates hide a failover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UncheckedTimeout {
+    /// Without a limit.
+    Off,
+    /// For this time.
+    After(Duration),
+}
+
+impl UncheckedTimeout {
+    /// The default if a replaced leader can acknowledge writes.
+    pub const DEFAULT: Self = Self::After(Duration::from_mins(10));
+}
+
+impl Serialize for UncheckedTimeout {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Off => out.serialize_str("off"),
+            Self::After(time) => print::duration(time, out),
+        }
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) mod web;
 pub use access::AccessRules;
 pub use check::{
     AgentCheck, Breaker, BreakerKeys, Check, CheckKeys, CheckKind, CheckType, InitState, Method,
-    Observe, Protocol, ServerCheck, StatusRange,
+    Observe, Protocol, ServerCheck, StatusRange, UncheckedTimeout,
 };
 pub use condition::{Condition, Expected, Extractor, JsonTest, ParsedResponse, Pattern, Regex};
 pub use config::{

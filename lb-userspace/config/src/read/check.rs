@@ -12,7 +12,7 @@ use super::pool::RoleTable;
 use crate::base::name::check_grpc_service;
 use crate::model::{
     AgentCheck, Breaker, Check, CheckKind, CheckType, Condition, Method, Observe, Protocol,
-    StatusRange, Tls,
+    StatusRange, Tls, UncheckedTimeout,
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
@@ -25,6 +25,9 @@ pub(super) const COUNT_RANGE: RangeInclusive<u32> = 1..=1000;
 /// Allowed values for `error_window` and `open_time`.
 const BREAKER_TIME_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_hours(24);
+/// Allowed durations for `unchecked_timeout`.
+const UNCHECKED_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_hours(7 * 24);
 
 /// Keys that only HTTP checks have.
 const HTTP_KEYS: [&str; 6] = [
@@ -125,6 +128,18 @@ fn read_times(fields: &mut Fields<'_>, check: &mut Check) {
     fields.set("down_interval", &time, &mut check.down_interval);
     fields.set("timeout", &time, &mut check.timeout);
     check.connect_timeout = fields.read("connect_timeout", &time);
+    let unchecked = &mut check.unchecked_timeout;
+    fields.set("unchecked_timeout", parse_unchecked_timeout, unchecked);
+}
+
+fn parse_unchecked_timeout(value: &DeValue<'_>) -> Result<UncheckedTimeout, String> {
+    if value.as_str() == Some("off") {
+        return Ok(UncheckedTimeout::Off);
+    }
+    match value::duration(UNCHECKED_RANGE)(value) {
+        Ok(time) => Ok(UncheckedTimeout::After(time)),
+        Err(reason) => Err(format!("\"off\" sets no limit, but {reason}")),
+    }
 }
 
 /// Reads `tls`. HTTPS checks use TLS even without this key.

@@ -9,7 +9,9 @@ use super::condition::read_extractor;
 use super::server::ServerEntry;
 use super::{check, discover, kubernetes, login, role, server, sessions};
 use crate::base::name::PoolName;
-use crate::model::{Advice, Check, CheckKind, HostServers, IdentityCheck, Pool};
+use crate::model::{
+    Advice, Check, CheckKind, Evidence, HostServers, IdentityCheck, Pool, UncheckedTimeout,
+};
 use crate::parser::fields::Fields;
 use crate::parser::value;
 
@@ -84,6 +86,9 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     let max_lag = max_lag.and_then(|role| role.get_ref().get("max_lag"));
     // The keys of a system have the position of its name.
     let has_own_max_lag = max_lag.is_some_and(|max_lag| Some(max_lag.span()) != system);
+    let has_unchecked_timeout = fields
+        .peek("check")
+        .is_some_and(|check| check.get_ref().get("unchecked_timeout").is_some());
     let mut check = match fields.table("check", format!("check of pool \"{name}\"")) {
         Some(check) => check::read(check, role_key),
         None => Check::with_defaults(CheckKind::CONNECT),
@@ -92,6 +97,13 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     check.login = login.map(|login| login::read(login, &check));
     let role = fields.table("role", format!("role of pool \"{name}\""));
     let role = role.and_then(|role| role::read(role, &check));
+    // A replaced Raft leader has no majority, so it acknowledges no write.
+    let is_raft = role
+        .as_ref()
+        .is_some_and(|it| it.evidence == Evidence::Raft);
+    if is_raft && !has_unchecked_timeout {
+        check.unchecked_timeout = UncheckedTimeout::Off;
+    }
     let identity = fields.table("identity", format!("identity of pool \"{name}\""));
     let identity = identity.map(|identity| read_identity(identity));
     let sessions = fields.table("sessions", format!("sessions of pool \"{name}\""));

@@ -1,4 +1,4 @@
-//! The start times of pauses and drains, which the next agent reads, too.
+//! The start times of pauses, drains and rejected checks, which the next agent reads, too.
 //!
 //! NTP or an operator can step the system clock, so times are measured with the kernel's monotonic
 //! clock. That clock starts again at a reboot. The system clock is only used after a reboot, and
@@ -42,9 +42,9 @@ struct Uptime {
     ms: i64,
 }
 
-/// When a pause or a drain began.
+/// When a pause, a drain or a time without checks began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StartTime {
+pub struct StartTime {
     since_unix_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     since_uptime: Option<Uptime>,
@@ -52,7 +52,8 @@ pub(crate) struct StartTime {
 
 impl StartTime {
     /// Returns the current time.
-    pub(crate) const fn now(clock: Clock) -> Self {
+    #[must_use]
+    pub const fn now(clock: Clock) -> Self {
         Self {
             since_unix_ms: clock.unix_ms,
             since_uptime: Some(Uptime {
@@ -63,7 +64,8 @@ impl StartTime {
     }
 
     /// Returns the time since the start.
-    pub(crate) fn elapsed(self, clock: Clock) -> Duration {
+    #[must_use]
+    pub fn elapsed(self, clock: Clock) -> Duration {
         let elapsed_ms = clock.uptime_ms.saturating_sub(self.uptime(clock).ms);
         Duration::from_millis(elapsed_ms.try_into().unwrap_or(0))
     }

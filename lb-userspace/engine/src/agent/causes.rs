@@ -268,6 +268,7 @@ impl<'a> Target<'a> {
             Some(Row::Unfit) if self.may_follow_soon(situation) => Cause::CutOff,
             Some(_) if self.is_former_leader(situation) => Cause::Down(Row::Lost),
             Some(row) if member.fails_with_all => Cause::AllFail(row),
+            Some(Row::Refuses) => Cause::Refuses,
             // Outside of a cluster, `lb` knows too little to wait.
             Some(row) if !pool.is_cluster() => Cause::Down(row),
             Some(Row::TurnsAway) => Cause::TurnsAway,

@@ -98,6 +98,9 @@ impl Agent {
             Some(index) => Target::new(self, id, service, pool, index).find_causes(&mut situation),
             None => self.find_causes_after_removal(id, service, pool, &mut situation),
         }
+        if pool.withholds_leader_from(service) {
+            situation.causes.push(Cause::Unchecked);
+        }
         let end_of_pause = service.pause.and_then(|pause| pause.reset_at);
         situation.causes.extend(end_of_pause.map(Cause::Paused));
         fate::decide(service, &situation)

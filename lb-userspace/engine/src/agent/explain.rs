@@ -266,6 +266,10 @@ fn explain_service(
     if agent.refuses_plain_text(service, candidate.server) {
         return "gets no new connections: the kernel path would bypass an IPsec policy".to_owned();
     }
+    let pool = agent.pools.get(&service.pool);
+    if pool.is_some_and(|pool| pool.withholds_leader_from(service)) {
+        return format!("gets no new {what}: check.unchecked_timeout has expired");
+    }
     let reason = why_unused(service, !serving.is_empty(), (member, candidate));
     let unreachable = match agent.paths.why_unreachable(candidate.server.ip()) {
         Some(why) if !agent.reaches(service, candidate.server.ip()) => {

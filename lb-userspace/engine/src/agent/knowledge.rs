@@ -79,7 +79,9 @@ impl Agent {
     pub(crate) fn dated_record(&mut self, name: &PoolName, clock: Clock) -> Option<&Record> {
         self.clock = Some(clock);
         let pool = self.pools.get_mut(name).filter(|pool| pool.is_cluster())?;
-        let record = &mut Arc::make_mut(pool).record;
+        let pool = Arc::make_mut(pool);
+        pool.date_unchecked(clock);
+        let record = &mut pool.record;
         if record.leader.is_some() {
             record.since_unix_ms.get_or_insert(clock.unix_ms);
         }

@@ -19,6 +19,9 @@ use crate::tables::installed::Settings;
 impl Agent {
     /// Returns the servers of the service to which there is a route that it may use.
     pub(super) fn candidates(&self, service: &Service, pool: &Pool) -> Vec<RouteCandidate> {
+        if pool.withholds_leader_from(service) {
+            return Vec::new();
+        }
         let mut candidates = pool.candidates_with(|member| member.passes_test_of(service));
         candidates.retain(|it| {
             self.reaches(service, it.server.ip()) && !self.refuses_plain_text(service, it.server)

@@ -361,6 +361,13 @@ impl Agent {
             has_roles: pool.has_roles(),
             last_leader: pool.record.leader.clone().filter(|_| pool.has_roles()),
             is_blind: pool.is_blind(),
+            writes_stop_in_ms: (pool.time_until_writes_stop(now))
+                .filter(|_| {
+                    services
+                        .iter()
+                        .any(|it| it.route == lb_config::Route::Leader)
+                })
+                .map(milliseconds),
             loses_writes_in_switchover: (self.config.pools.get(&pool.name))
                 .is_some_and(lb_config::Pool::loses_writes_in_switchover),
             may_speak_http: (self.config.pools.get(&pool.name))

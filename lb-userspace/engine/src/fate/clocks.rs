@@ -30,7 +30,7 @@ impl Clock {
     fn hides(&self, other: &Self) -> bool {
         let is_observed = !matches!(other.fate.row, Row::Drained | Row::Other);
         let hides = match self.fate.row {
-            Row::Silent | Row::Unfit => is_observed,
+            Row::Refuses | Row::Silent | Row::Unfit => is_observed,
             Row::Lags => other.fate.row == Row::Unsuited,
             _ => false,
         };

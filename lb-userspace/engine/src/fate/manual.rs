@@ -2,15 +2,16 @@
 
 use lb_config::Service;
 
-use super::{Cause, Fate, Row, When, describe};
+use super::{Cause, Fate, When, describe};
 
 /// The causes of each line, and examples of them.
 #[rustfmt::skip]
 pub(super) const LINES: &[(&[Cause], &str)] = &[
     (&[Cause::NotLeader], "another server has the writes; it says that it follows; it belongs to another cluster"),
     (&[Cause::CutOff], "for readers: it still claims to lead, or reports no role, after the election of another server"),
-    (&[Cause::Down(Row::Refuses)], "its process has ended"),
+    (&[Cause::Refuses], "it has closed its listener, and finishes its work; its process has ended"),
     (&[Cause::TurnsAway], "it is full, or rejects the login of the checks"),
+    (&[Cause::Unchecked], "for writers: no server has admitted a check for `check.unchecked_timeout`"),
     (&[Cause::Silent], "a timeout or no route, at the port for clients"),
     (&[Cause::SilentInRaft], "the same with `evidence = \"raft\"`, as in etcd, whose clients hold short leases"),
     (&[Cause::OverLimit, Cause::Lags], "it is over `max_lag` or Patroni's limit, and another replica gets the reads"),

@@ -60,7 +60,11 @@ pub(crate) enum Cause {
     Down(Row),
     /// It is DOWN in a pool that is no cluster, and no other server passes its checks.
     AllFail(Row),
+    /// Its process has ended, and has closed its connections itself, or it still finishes their work.
+    Refuses,
     TurnsAway,
+    /// The service needs the leader, and `check.unchecked_timeout` has expired.
+    Unchecked,
     Silent,
     SilentInRaft,
     /// Its measured lag is over the limit, and another replica gets the reads. This comes in addition to `Lags`.
@@ -119,7 +123,9 @@ impl Cause {
             Self::CutOff        => (Row::Lost,      reset_after(ELECTION_TIME),   Idle,       WithSuccessor),
             Self::Down(row)     => (row,            Reset,                        Idle,       Always),
             Self::AllFail(row)  => (row,            reset_after(FAILURE_TIME),    Idle,       Always),
+            Self::Refuses       => (Row::Refuses,   reset_after(FAILURE_TIME),    Idle,       Always),
             Self::TurnsAway     => (Row::TurnsAway, Keep,                         Idle,       Always),
+            Self::Unchecked     => (Row::TurnsAway, Reset,                        Idle,       Always),
             Self::Silent        => (Row::Silent,    reset_after(FAILURE_TIME),    Idle,       WithSuccessor),
             Self::SilentInRaft  => (Row::Silent,    reset_after(RAFT_SILENCE),    Idle,       WithSuccessor),
             Self::OverLimit     => (Row::Lags,      close_after(LAG_TIME),        Idle,       WithSuccessor),

@@ -124,7 +124,7 @@ fn the_drain_of_on_down_goes_on_if_the_failure_changes() {
     };
     let seconds = timeline(Instant::now(), &service, |second| match second {
         ..9 => situation(Some(Cause::Unfit), &[]),
-        _ => situation(Some(Cause::Down(Row::Refuses)), &[]),
+        _ => situation(Some(Cause::Refuses), &[]),
     });
     assert_eq!(seconds.iter().position(|(_, is_reset)| *is_reset), Some(30));
 }
@@ -138,7 +138,7 @@ fn settings_replace_their_rows() {
         (ConnectionAction::Keep, DrainPolicy::Keep),
     ];
     let failures = [
-        Cause::Down(Row::Refuses),
+        Cause::Refuses,
         Cause::TurnsAway,
         Cause::Silent,
         Cause::Lags,

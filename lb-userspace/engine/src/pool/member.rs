@@ -388,7 +388,7 @@ impl Member {
                 is_elected || report.position.is_some() && report.position < leader_position
             }
         });
-        !matches!(self.phase, Phase::Down { .. }) || self.failure != Row::Refuses && !has_denied
+        !matches!(self.phase, Phase::Down { .. }) || !has_denied
     }
 
     /// Returns what the server may be used for.

@@ -1,4 +1,5 @@
-//! Servers that turn the checks away. That says nothing about them, so it must cause no outage.
+//! Servers that turn the checks away. That says nothing about them, so it causes no outage
+//! before `check.unchecked_timeout`.
 
 use std::time::Instant;
 
@@ -6,7 +7,7 @@ use super::Pool;
 use super::member::{Member, Proof};
 use super::suspicion::Suspicion;
 use crate::action::Action;
-use crate::event::{Outcome, Role};
+use crate::event::{CheckReport, Outcome, Role};
 use crate::server::health::Phase;
 use crate::verdict::answer::Answer;
 
@@ -62,16 +63,23 @@ impl Pool {
 
     /// Returns true if no check can show a failover: some servers cannot be checked, and no other answers.
     pub(crate) fn is_blind(&self) -> bool {
-        let reports = self
-            .members
-            .iter()
-            .filter_map(|member| Some(&member.last_check.as_ref()?.0));
         let is_unchecked =
             |outcome: Outcome| outcome.evidence().is_none() && outcome != Outcome::Busy;
         self.is_cluster()
-            && reports.clone().any(|report| is_unchecked(report.outcome))
-            && reports
-                .clone()
-                .all(|report| report.role.is_none() && !report.outcome.passed())
+            && self
+                .last_checks()
+                .any(|report| is_unchecked(report.outcome))
+            && !self.has_answering_server()
+    }
+
+    /// Returns true if the last check of a server has passed, or has reported a role.
+    pub(super) fn has_answering_server(&self) -> bool {
+        self.last_checks()
+            .any(|report| report.role.is_some() || report.outcome.passed())
+    }
+
+    fn last_checks(&self) -> impl Iterator<Item = &CheckReport> {
+        let members = self.members.iter();
+        members.filter_map(|member| Some(&member.last_check.as_ref()?.0))
     }
 }

@@ -8,8 +8,9 @@ pub(crate) mod release_0_3;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
-use lb_config::{Member, PoolName, ServerName};
+use lb_config::{Member, PoolName, ServerName, StartTime};
 pub(crate) use promotion::Promotion;
 use serde::{Deserialize, Serialize};
 
@@ -46,6 +47,9 @@ pub(crate) struct Record {
     pub(crate) leads_with_source: bool,
     /// The name under which Sentinels have announced the leader.
     pub(crate) primary_name: Option<String>,
+    /// Since when `check.unchecked_timeout` has run. `None` until the record is saved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unchecked_since: Option<StartTime>,
     /// By name, because a container keeps its data and gets another address. Boxed, because the
     /// smallest map has room for eleven entries, and most clusters have three servers.
     pub(crate) servers: BTreeMap<ServerName, Box<Word>>,
@@ -226,6 +230,9 @@ pub struct Testimony {
     pub(crate) named: BTreeSet<SocketAddr>,
     /// The servers that only the cluster has named, while it works.
     pub(crate) discovered: Vec<Member>,
+    /// Its `check.unchecked_timeout`, if that has expired.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) expired_timeout: Option<Duration>,
 }
 
 impl Record {

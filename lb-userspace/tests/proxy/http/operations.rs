@@ -189,3 +189,41 @@ fn at_the_end_of_the_agent_a_request_that_waits_is_not_applied() {
     assert!(agent.stop(Signal::TERM).success());
     expect_end(&reader);
 }
+
+#[test]
+fn a_server_that_closes_its_listener_finishes_its_write() {
+    let role = format!(
+        "check = {{ type = 'http', interval = '50ms', timeout = '60s' }}\nrole.leader = '{LEADER}'"
+    );
+    for mode in ["proxy", "http"] {
+        for (route, keys) in [
+            ("any", "check = { type = 'tcp', interval = '50ms' }"),
+            ("leader", &role),
+        ] {
+            let server = Server::refusing_on(crate::server::Port::new(), LEADER);
+            let (address, check_port) = (server.address(), server.check_port);
+            let listener = std::net::TcpListener::bind(address).unwrap();
+            let mut agent = Agent::new(&[], "");
+            agent.write_file(&format!(
+                "hook = 'none'
+                web = {{ listen = 'none' }}
+                service.s = {{ listen = '{}', pool = 'p', route = '{route}', mode = '{mode}' }}
+                [pool.p]
+                server = {{ address = '{address}', check_port = {check_port} }}
+                {keys}",
+                agent.address()
+            ));
+            agent.run();
+            let client = ask(&agent, PUT);
+            // The connections of the checks have no request.
+            let mut accepted = listener.incoming().flatten().map(crate::with_timeouts);
+            let upstream = accepted.find(|it| try_read(it).is_ok()).unwrap();
+            drop(listener);
+            agent.wait_for_status("DOWN", |status| {
+                status.pools[0].servers[0].state == lb_api::ServerState::Down
+            });
+            send(&upstream, OK);
+            expect_status(&client, 200);
+        }
+    }
+}

@@ -177,6 +177,9 @@ impl BalancerHost {
         if self.breaks(Sabotage::ForgetsMembers) {
             text += &format!("\n[pool.{POOL}.discover]\nmembers = 'all'");
         }
+        if self.breaks(Sabotage::WritesUnchecked) {
+            text += &format!("\n[pool.{POOL}.check]\nunchecked_timeout = 'off'");
+        }
         let config = file::resolve(Config::parse(&text).expect("the file is valid"), hosts);
         if self.agent.is_none() {
             self.start(config, servers);

@@ -31,6 +31,10 @@ impl Network<'_> {
             Power::Off => Err(Outcome::ConnectTimeout),
             Power::Frozen => Err(Outcome::AnswerTimeout),
             Power::Stopped => Err(Outcome::Refused),
+            Power::Running if node.lacks_listener => Err(Outcome::Refused),
+            Power::Running if self.servers.rejects_checks_since.is_some() => {
+                Err(Outcome::LoginRejected)
+            }
             // Otherwise, a restart without `read_only` would look like a promotion.
             Power::Running
                 if self.servers.system == System::Mysql && now < node.started + seconds(1) =>
@@ -209,7 +213,7 @@ impl Probes {
             .answer_time(probe.host, now)
             .map(|at| at - now + latency)
         {
-            Err(Outcome::Refused) => failure(Outcome::Refused, latency),
+            Err(outcome @ (Outcome::Refused | Outcome::LoginRejected)) => failure(outcome, latency),
             Err(Outcome::AnswerTimeout) => {
                 let has_check_port = probe.server.check_address != probe.server.address;
                 CheckReport {

@@ -18,6 +18,8 @@ pub enum Sabotage {
     NeverFailsOver,
     /// The answers of the servers no longer reach the engine after a while.
     StopsChecking,
+    /// The time with rejected checks has no limit.
+    WritesUnchecked,
     /// Each plan resets the connections of all targets.
     ResetsAll,
     /// Each plan closes the quiet connections of all targets.

@@ -1,8 +1,10 @@
-//! Follows how long each server has been silent or unfit: rows 4 and 6 of the table of open connections.
+//! Follows how long each server has failed its checks: rows 2, 3, 4 and 6 of the table of open
+//! connections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::unchecked::must_stop_writes;
 use super::{Service, Subject};
 use crate::servers::{Host, Role, Servers, System, Word};
 use crate::{Time, seconds};
@@ -40,7 +42,11 @@ impl Faults {
                 && !view.reaches(servers, host)
                 && view.pool.iter().any(claims)
         };
-        let patience = match servers.system.is_raft() && !view.hears(servers, host) {
+        if servers.rejects_checks_since.is_some() && view.reaches(servers, host) {
+            return service == Service::Write && must_stop_writes(servers, Duration::ZERO);
+        }
+        let refuses = servers.nodes[host].lacks_listener;
+        let patience = match servers.system.is_raft() && !view.hears(servers, host) && !refuses {
             true => RAFT_SILENCE,
             false => FAILURE_TIME,
         };
@@ -49,7 +55,7 @@ impl Faults {
             servers.nodes[host].role != Role::Replica
                 && (has_other_target(Service::Write) || seems_replaced())
                 || servers.now >= since + patience
-                    && (is_unfit(servers, host) || has_other_target(service))
+                    && (refuses || is_unfit(servers, host) || has_other_target(service))
         })
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! - `service`: the present decides, one `exception`, and never a worse writer
 //! - `safety`: no writes for a server that the balancer's `knowledge` shows to be wrong
+//! - `unchecked`: no writes after a long time without checks
 //! - `sessions`, `readers`: open connections
 //! - `conduct`: requests and members
 //! - `score`: what is counted beyond the promises
@@ -17,6 +18,7 @@ mod safety;
 mod score;
 mod service;
 mod sessions;
+mod unchecked;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +50,8 @@ words! {
         DeposedWriter = "DeposedWriter",
         /// The same for a server of another cluster, or such a server takes them from a working leader.
         ForeignWriter = "ForeignWriter",
+        /// Writes go on, although rejected checks have long hidden any failover.
+        UncheckedWriter = "UncheckedWriter",
         /// The named servers are a healthy cluster, and its leader gets no writes.
         IgnoredLeader = "IgnoredLeader",
         /// The plain balancer serves, and `lb` does not.
@@ -267,6 +271,7 @@ impl Checker {
             record.sole_claimant =
                 plain::sole_claimant(servers, subject.view).or(record.sole_claimant);
             self.check_safety(subject);
+            self.check_unchecked_writes(subject);
             self.check_sessions(subject);
             self.check_service(subject);
             self.check_cut_off_nodes(subject);

@@ -135,7 +135,11 @@ impl View {
 
     /// Returns true if the server answers the checks of this balancer in time.
     pub fn hears(&self, servers: &Servers, host: Host) -> bool {
-        self.reaches(servers, host) && servers.now >= servers.nodes[host].busy_until
+        let node = &servers.nodes[host];
+        self.reaches(servers, host)
+            && servers.now >= node.busy_until
+            && !node.lacks_listener
+            && servers.rejects_checks_since.is_none()
     }
 
     /// Returns true if a client of this balancer is right to be on this server.

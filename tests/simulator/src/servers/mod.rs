@@ -96,6 +96,8 @@ pub(crate) struct Node {
     is_writable: bool,
     has_been_writable: bool,
     pub(crate) busy_until: Time,
+    /// True if it refuses new connections, although it runs.
+    pub(crate) lacks_listener: bool,
     lags_until: Time,
     donor_until: Time,
 }
@@ -140,6 +142,8 @@ pub(crate) struct Servers {
     pub(crate) lists_sessions: bool,
     /// True if the balancers send reads to each node that does not claim to lead.
     pub(crate) has_follower_reads: bool,
+    /// Since when all servers have rejected the login of the checks.
+    pub(crate) rejects_checks_since: Option<Time>,
     lacks_replica_path: bool,
     lacks_sentinels: bool,
     has_status_page: bool,
@@ -156,6 +160,7 @@ impl Servers {
             was_restored: false,
             lists_sessions: system.lists_sessions(),
             has_follower_reads: false,
+            rejects_checks_since: None,
             lacks_replica_path: false,
             lacks_sentinels: false,
             has_status_page: false,

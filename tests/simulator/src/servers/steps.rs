@@ -41,6 +41,11 @@ impl Servers {
                 node.power = Power::Frozen;
                 format!("n{host} hangs")
             }
+            ServerStep::CloseListener => {
+                node.lacks_listener = true;
+                format!("n{host} closes its listener")
+            }
+            ServerStep::ToggleLogin => self.toggle_login(),
             ServerStep::Start => {
                 self.start(host, false);
                 format!("n{host} starts")
@@ -196,6 +201,12 @@ impl Servers {
         })
     }
 
+    fn toggle_login(&mut self) -> String {
+        self.rejects_checks_since = self.rejects_checks_since.xor(Some(self.now));
+        let verb = self.rejects_checks_since.map_or("accept", |_| "reject");
+        format!("the servers {verb} the login of the checks")
+    }
+
     /// Returns the server for a step, or `None` if the step is impossible.
     fn host_for(&self, kind: ServerStep, choice: usize) -> Option<Host> {
         let cluster = self.cluster();
@@ -295,7 +306,7 @@ impl Servers {
         let node = &mut self.nodes[host];
         (node.power, node.is_writable) = (Power::Running, is_writable);
         (node.started, node.returned, node.busy_until) = (self.now, self.now, self.now);
-        (node.source, node.is_paused) = (None, false);
+        (node.source, node.is_paused, node.lacks_listener) = (None, false, false);
         node.has_been_writable |= is_writable;
         match (self.system, node.role) {
             (System::Redis | System::Postgresql, _) | (System::Mysql, Role::Replica) => {}
@@ -381,6 +392,7 @@ impl Servers {
     /// Ends all faults, as an operator would.
     pub(crate) fn repair(&mut self) {
         self.clusters[self.wanted].lacks_store = false;
+        self.rejects_checks_since = None;
         if !self.has_leader() {
             self.bootstrap(self.cluster().leader);
         }
@@ -393,6 +405,7 @@ impl Servers {
         for host in self.cluster().members.clone() {
             let node = &mut self.nodes[host];
             (node.busy_until, node.lags_until) = (self.now, self.now);
+            node.lacks_listener = false;
             let is_good_replica = node.role == Role::Replica
                 && !(node.has_diverged
                     || node.is_writable

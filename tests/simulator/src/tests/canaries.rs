@@ -17,6 +17,10 @@ fn canary(symptom: Symptom) -> (Sabotage, &'static str) {
             Sabotage::KeepsConnections,
             "0 postgresql 1 1: 0 LbMigrate 0 0 0",
         ),
+        Symptom::UncheckedWriter => (
+            Sabotage::WritesUnchecked,
+            "0 patroni 1 1: 0 ToggleLogin 0 0 0, 590000 Isolate 0 0 0",
+        ),
         Symptom::IgnoredLeader => (
             Sabotage::NeverFailsOver,
             "0 postgresql 1 1: 0 Switchover 0 0 0",

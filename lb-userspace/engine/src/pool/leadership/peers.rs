@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lb_config::Origin;
 
@@ -158,7 +158,24 @@ impl Pool {
                 .collect(),
             named: self.named_addresses(),
             discovered: discovered.map(|member| (&member.server).into()).collect(),
+            expired_timeout: self
+                .unchecked_timeout()
+                .filter(|_| self.has_stopped_writes()),
         }
+    }
+
+    /// Returns true if another balancer can check the leader, and so would report a failover.
+    pub(in crate::pool) fn has_peer_with_leader(&self) -> bool {
+        let mut peers = self.leadership.peers.values();
+        peers.any(|peer| peer.testimony.leader.is_some())
+    }
+
+    /// Returns the longest `check.unchecked_timeout` that has expired on another balancer.
+    pub(in crate::pool) fn expired_timeout_of_peers(&self) -> Option<Duration> {
+        let peers = self.leadership.peers.values();
+        peers
+            .filter_map(|peer| peer.testimony.expired_timeout)
+            .max()
     }
 
     /// Stores the testimony of `peer`.

@@ -151,7 +151,8 @@ fn a_leader_that_restarts_with_a_rejected_login_has_the_writes_until_a_server_co
         assert_eq!(test.writer(), Some(1));
         assert_eq!(
             headline(&test),
-            "kv is unchecked, so lb cannot see a failover; n1, n2 and n3 reject the checks' login"
+            "kv is unchecked, so lb cannot see a failover; n1, n2 and n3 reject the checks' login; \
+             writes of kv stop in 10m"
         );
         assert_eq!(
             crate::coordination::why_not_ready(&test.agent.status(test.now), &[]),

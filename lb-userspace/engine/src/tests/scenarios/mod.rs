@@ -29,6 +29,7 @@ mod services;
 mod sources;
 mod suspicion;
 mod terms;
+mod unchecked;
 mod watch;
 mod without_terms;
 

@@ -63,7 +63,8 @@ fn the_cause_decides_when_writers_and_readers_are_reset() {
     let cases = [
         (Election, NO_ROLE, Some(2), Some(12)),
         (Lock, plain(Replica(Some(5))), Some(0), None),
-        (Lock, plain(Refused), Some(2), Some(2)),
+        (Lock, plain(Refused), Some(12), Some(12)),
+        (Evidence::Raft, plain(Refused), Some(12), Some(12)),
         (Election, FULL, None, None),
         (Lock, UNREACHABLE, None, Some(12)),
         (Election, UNREACHABLE, None, Some(12)),
@@ -92,6 +93,32 @@ fn a_successor_ends_the_wait_for_a_silent_leader() {
     let id = test.id(WRITE, 1);
     test.suffer(1, UNREACHABLE, 5);
     assert!(reset_targets(&test.check(2, Leader(Some(6)))).contains(&id));
+}
+
+#[test]
+fn a_leader_that_finishes_its_work_loses_its_writers_at_the_first_sign_of_a_successor() {
+    for (evidence, sign) in [
+        (Lock, Leader(Some(6))),
+        (Claim, Leader(Some(6))),
+        (Election, Replica(Some(6))),
+    ] {
+        let mut test = start(evidence);
+        let id = test.id(WRITE, 1);
+        assert_eq!(reset_targets(&test.suffer(1, plain(Refused), 5)), []);
+        assert_eq!(test.writer(), None);
+        assert!(reset_targets(&test.check(2, sign)).contains(&id));
+    }
+}
+
+#[test]
+fn the_time_of_a_refusing_server_goes_on_if_it_is_silent_in_between() {
+    let mut test = start(Lock);
+    let id = test.id(READ, 2);
+    let faults = [plain(Refused), UNREACHABLE].into_iter().cycle();
+    let mut resets = faults
+        .take(13)
+        .map(|it| reset_targets(&test.suffer(2, it, 1)));
+    assert_eq!(resets.position(|ids| ids.contains(&id)), Some(12));
 }
 
 #[test]
@@ -277,6 +304,10 @@ fn without_roles_connections_only_outlast_a_failure_of_all_servers() {
     assert_eq!(start(None).second_of_reset(READ, 1, VOTES), Some(12));
     assert_eq!(
         start(None).second_of_reset(READ, 1, plain(Refused)),
+        Some(12)
+    );
+    assert_eq!(
+        start(Some(ConnectionAction::Reset)).second_of_reset(READ, 1, plain(Refused)),
         Some(2)
     );
     assert_eq!(

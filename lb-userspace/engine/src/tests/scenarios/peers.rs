@@ -6,11 +6,11 @@ use super::*;
 use crate::Testimony;
 
 impl TestAgent {
-    fn testimony(&self) -> Json {
+    pub(super) fn testimony(&self) -> Json {
         serde_json::to_value(&self.agent.testimonies(self.now)["kv"]).unwrap()
     }
 
-    fn hear(&mut self, testimony: &Json) {
+    pub(super) fn hear(&mut self, testimony: &Json) {
         let testimony: Testimony = serde_json::from_value(testimony.clone()).unwrap();
         let peer = ([10, 0, 0, 2].into(), true);
         drop(self.agent.hear(self.now, &"kv".into(), peer, &testimony));

@@ -136,10 +136,10 @@ fn writers_leave_a_former_leader_when_its_successor_fails() {
     let mut test = after_a_transfer(None);
     let [n1, n2] = [1, 2].map(|number| test.id(WRITE, number));
     assert_eq!(reset_targets(&test.check(2, Refused)), []);
-    assert_eq!(reset_targets(&test.fail(2, Refused)), [n1, n2]);
+    assert_eq!(reset_targets(&test.fail(2, Refused)), [n1]);
     assert_eq!(test.writer(), None);
     // The failure does not count against the connections of a later leader.
-    test.check(3, Leader(Some(7)));
+    assert_eq!(reset_targets(&test.check(3, Leader(Some(7)))), [n2]);
     assert_eq!(transfer(&mut test, 3, 1, 8), []);
 
     for is_replaced_first in [false, true] {
@@ -158,7 +158,9 @@ fn writers_stay_on_a_former_leader_while_no_leader_fails() {
     let mut test = after_a_transfer(None);
     let [n1, n2] = [1, 2].map(|number| test.id(WRITE, number));
     assert_eq!(transfer(&mut test, 2, 3, 7), []);
-    assert_eq!(reset_targets(&test.fail(2, Refused)), [n2]);
+    assert_eq!(reset_targets(&test.fail(2, Refused)), []);
+    let finished = test.wait(crate::durations::FAILURE_TIME);
+    assert_eq!(reset_targets(&finished), [n2]);
 
     let mut test = after_a_transfer(Some(ConnectionAction::Keep));
     assert!(!reset_targets(&test.fail(2, Refused)).contains(&n1));

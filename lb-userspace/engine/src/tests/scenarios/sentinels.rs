@@ -12,7 +12,7 @@ fn watched(number: u8, report: WatchReport) -> Event {
 }
 
 /// Returns a message in which the Sentinel at server `number` names server `leader` as the primary.
-fn sentinel_event(number: u8, leader: u8, term: u64) -> Event {
+pub(super) fn sentinel_event(number: u8, leader: u8, term: u64) -> Event {
     message(number, "cache", leader, term)
 }
 
@@ -51,7 +51,7 @@ fn redis() -> Config {
 }
 
 /// Creates an agent with n1 as the leader in epoch 5, and n2 and n3 as its replicas.
-fn agent_with_named_leader() -> TestAgent {
+pub(super) fn agent_with_named_leader() -> TestAgent {
     let mut test_agent = TestAgent::new(redis());
     test_agent.check_later(1, Leader(None));
     test_agent.check_later(2, Replica(None));

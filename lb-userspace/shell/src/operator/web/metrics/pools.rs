@@ -35,6 +35,11 @@ pub(super) fn write_pools(response: &mut Response, status: &Status) {
         |pool| integer(u64::from(pool.is_blind)),
     );
     pools.gauge(
+        "lb_pool_writes_stop_seconds",
+        "Only while the checks are rejected: time until check.unchecked_timeout stops the writes, or 0 if it has.",
+        |pool| pool.writes_stop_in_ms.and_then(seconds),
+    );
+    pools.gauge(
         "lb_pool_rejected_logins",
         "Number of servers that reject the login of the checks.",
         |pool| integer(pool.servers.iter().filter(|it| it.rejects_login).count() as u64),
