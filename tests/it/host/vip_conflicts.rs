@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use lb_tests::balancer::Hook;
 use lb_tests::fake::ReportedRole;
 use lb_tests::lab::address::Family;
-use lb_tests::lab::{Lab, NIC, Namespace};
+use lb_tests::lab::{Lab, NIC, Namespace, firewall};
 use lb_tests::privileged;
 use lb_tests::traffic::frames::mac_address;
 use lb_tests::wait::wait_until;
@@ -90,6 +90,28 @@ mod variants {
         let mut echo = site.client().enter(|| Echo::connect(from, other)).unwrap();
         echo.ping().unwrap();
         expect_conflict(&mut site);
+    }
+
+    /// Node 3 stands for a switch that answers broadcasts from its cache.
+    #[test]
+    fn an_answer_that_a_unicast_probe_does_not_confirm_does_not_count() {
+        privileged!();
+        for family in Family::BOTH {
+            let lab = lab_with_conflict(family);
+            let (mac, vip) = (mac_of(lab.node(3)), family.vip());
+            let probe = match family {
+                Family::V4 => format!("arp daddr ip {vip}"),
+                Family::V6 => "ip6 saddr :: icmpv6 type nd-neighbor-solicit".to_owned(),
+            };
+            let rules = format!(
+                "table netdev cache {{ chain early {{
+                    type filter hook ingress device {NIC} priority 0
+                    ether daddr {mac} {probe} drop
+                }}; }}"
+            );
+            firewall::load(lab.node(3), &rules).unwrap();
+            assert!(has_vip(&start(lab, family)), "{family:?}");
+        }
     }
 
     #[test]

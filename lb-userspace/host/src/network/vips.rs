@@ -300,7 +300,8 @@ impl Vips {
                 Err(error) => format!("cannot find out whether another host has it: {error}"),
                 Ok(()) => format!(
                     "another host, {}, answers for it; remove the address there, or change `listen`. \
-                     If that is proxy ARP, add the VIP by hand: `ip address add {} dev {name}`",
+                     If that is proxy ARP or a switch's cache, add the VIP by hand: \
+                     `ip address add {} dev {name}`",
                     self.conflicts.owner(vip)?,
                     IpNet::from(vip)
                 ),

@@ -47,6 +47,14 @@ pub(super) fn probe(mac: Mac, vip: IpAddr) -> Vec<u8> {
     }
 }
 
+/// Returns a [`probe`] that only the host with the Ethernet address `owner` gets. With IPv6, the
+/// destination address stays a group, because receivers demand that without a source address.
+pub(super) fn unicast_probe(mac: Mac, vip: IpAddr, owner: Mac) -> Vec<u8> {
+    let mut frame = probe(mac, vip);
+    frame[..6].copy_from_slice(&<[u8; 6]>::from(owner));
+    frame
+}
+
 fn arp_request(mac: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     const BROADCAST: [u8; 6] = [0xff; 6];
     const REQUEST: [u8; 2] = [0, 1];

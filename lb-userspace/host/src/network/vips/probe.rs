@@ -20,36 +20,64 @@ const PROBES: u32 = 3;
 const ANSWER_TIME: Duration = Duration::from_millis(70);
 
 /// Probes for `addresses` on a NIC with the Ethernet address `own`. Returns each address that is in
-/// use, with the Ethernet address that answers. Blocks for a fifth of a second.
+/// use, with the Ethernet address that answers. Blocks for a fifth of a second, and as long again if an
+/// answer is not confirmed.
 pub(super) fn find_owners(
     nic: u32,
     own: Mac,
     addresses: &BTreeSet<IpAddr>,
 ) -> io::Result<BTreeSet<(IpAddr, Mac)>> {
     let (receiver, sender) = (listen(nic)?, FrameSocket::open()?);
-    let probes = Vec::from_iter(addresses.iter().map(|&address| Frame {
-        ifindex: nic,
-        bytes: frame::probe(own, address),
-    }));
-    let (mut owners, mut buffer) = (BTreeSet::new(), [0; 128]);
+    let ask = |probes: Vec<Vec<u8>>| {
+        let frames = Vec::from_iter(probes.into_iter().map(|bytes| Frame {
+            ifindex: nic,
+            bytes,
+        }));
+        sender.send(&frames).map_err(|(_, error)| error)?;
+        let mut claims = receive_claims(&receiver)?;
+        // Of two balancers that start together, the one with the lower Ethernet address wins.
+        claims.retain(|it| addresses.contains(&it.address) && (!it.is_probe || it.mac < own));
+        io::Result::Ok(claims)
+    };
+    let (mut owners, mut unconfirmed) = (BTreeSet::new(), BTreeSet::new());
     for _ in 0..PROBES {
-        sender.send(&probes).map_err(|(_, error)| error)?;
-        let deadline = Instant::now() + ANSWER_TIME;
-        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            let timeout = Timespec::try_from(left).unwrap_or_default();
-            let ready = poll(&mut [PollFd::new(&receiver, PollFlags::IN)], Some(&timeout));
-            let length = match ready.and_then(|_| rustix::io::read(&receiver, &mut buffer)) {
-                Err(Errno::AGAIN | Errno::INTR) => continue,
-                length => length?,
+        let probes = addresses.iter().map(|&address| frame::probe(own, address));
+        for claim in ask(probes.collect())? {
+            match claim.is_probe {
+                true => owners.insert((claim.address, claim.mac)),
+                false => unconfirmed.insert((claim.address, claim.mac)),
             };
-            // Of two balancers that start together, the one with the lower Ethernet address wins.
-            let claim = Claim::parse(&buffer[..length])
-                .filter(|claim| addresses.contains(&claim.address))
-                .filter(|claim| !claim.is_probe || claim.mac < own);
-            owners.extend(claim.map(|claim| (claim.address, claim.mac)));
         }
     }
+    // A switch may answer a broadcast from its cache, long after the owner has given up the address. It
+    // forwards a unicast probe.
+    for _ in 0..PROBES {
+        unconfirmed.retain(|claim| !owners.contains(claim));
+        if unconfirmed.is_empty() {
+            break;
+        }
+        let probes = unconfirmed.iter();
+        let probes = probes.map(|&(address, owner)| frame::unicast_probe(own, address, owner));
+        let claims = ask(probes.collect())?;
+        owners.extend(claims.iter().map(|claim| (claim.address, claim.mac)));
+    }
     Ok(owners)
+}
+
+/// Returns the claims that arrive within [`ANSWER_TIME`].
+fn receive_claims(receiver: &OwnedFd) -> io::Result<Vec<Claim>> {
+    let (mut claims, mut buffer) = (Vec::new(), [0; 128]);
+    let deadline = Instant::now() + ANSWER_TIME;
+    while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+        let timeout = Timespec::try_from(left).unwrap_or_default();
+        let ready = poll(&mut [PollFd::new(receiver, PollFlags::IN)], Some(&timeout));
+        let length = match ready.and_then(|_| rustix::io::read(receiver, &mut buffer)) {
+            Err(Errno::AGAIN | Errno::INTR) => continue,
+            length => length?,
+        };
+        claims.extend(Claim::parse(&buffer[..length]));
+    }
+    Ok(claims)
 }
 
 /// Opens a socket for the ARP and ICMPv6 frames of a NIC, without those of its VLANs.
