@@ -5,6 +5,7 @@
 //! switches LRO off for its own forwarding, but not for TC programs.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lb_config::{Config, Hook};
@@ -53,7 +54,11 @@ pub(super) fn predict(config: &Config, nics: &Nics) -> LroNics {
 /// They are first sent before this returns, so that the engine has them before the first route.
 pub fn disable_or_watch(config: &Config, nics: NicUpdates, events: mpsc::Sender<Event>) {
     let interfaces = config.interfaces.clone();
-    let read_now = move || read(&nics.borrow(), &interfaces);
+    let read_now = move || {
+        // A borrow would block the next change of the NICs, and with it all other readers.
+        let nics = Arc::clone(&nics.borrow());
+        read(&nics, &interfaces)
+    };
     for interface in read_now().0.iter().filter(|nic| may_disable(config, nic)) {
         match driver::disable_lro(interface) {
             Ok(()) => info!(
@@ -66,8 +71,7 @@ pub fn disable_or_watch(config: &Config, nics: NicUpdates, events: mpsc::Sender<
     // If a reload adds the first such service, the status has the warning.
     let is_problem = uses_kernel_path(config);
     let mut reported = LroNics::default();
-    let mut report = move |events: &mpsc::Sender<Event>| {
-        let nics = read_now();
+    let mut report = move |nics: LroNics, events: &mpsc::Sender<Event>| {
         // If the channel is full, the next check sends them.
         if nics != reported
             && events
@@ -85,11 +89,14 @@ pub fn disable_or_watch(config: &Config, nics: NicUpdates, events: mpsc::Sender<
             reported = nics;
         }
     };
-    report(&events);
+    report(read_now(), &events);
     tokio::spawn(async move {
         while !events.is_closed() {
             tokio::time::sleep(INTERVAL).await;
-            report(&events);
+            // The driver's features are read under the RTNL lock.
+            if let Ok(nics) = tokio::task::spawn_blocking(read_now.clone()).await {
+                report(nics, &events);
+            }
         }
     });
 }

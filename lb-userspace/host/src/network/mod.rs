@@ -11,6 +11,7 @@ pub mod host_checks;
 pub mod interface;
 pub mod link_mtus;
 pub mod lro;
+mod netlink_thread;
 pub mod next_hops;
 pub mod nics;
 pub mod resolver;

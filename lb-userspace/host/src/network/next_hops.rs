@@ -38,12 +38,13 @@ use neighbour_table::{Neighbour, NeighbourKey, read_neighbours, request_resoluti
 pub use own_macs::HostMacs;
 use route::Route;
 pub use route::{ClientRoute, is_routable, route_to_client};
-use rtnetlink::{Handle, MulticastGroup, new_connection};
+use rtnetlink::{Handle, MulticastGroup};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::warn;
 
 use crate::network::interface::Interface;
+pub use crate::network::netlink_thread::connect;
 
 /// Time between two refreshes if no notification arrives.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -154,13 +155,6 @@ pub struct NextHopWatcher {
     last_warnings: BTreeMap<IpAddr, String>,
     /// True if an error of netlink was logged since the last refresh that found all routes.
     has_reported_netlink: bool,
-}
-
-/// Opens a connection to rtnetlink.
-pub fn connect() -> io::Result<Handle> {
-    let (connection, handle, _) = new_connection()?;
-    tokio::spawn(connection);
-    Ok(handle)
 }
 
 /// Returns the Ethernet addresses at which this host receives frames.

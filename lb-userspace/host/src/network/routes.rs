@@ -78,7 +78,7 @@ async fn read_routes() -> io::Result<Routes> {
     let (connection, handle, _) = rtnetlink::new_connection()?;
     // Dropping the set ends the connection, and with it a dump that takes too long.
     let mut task = tokio::task::JoinSet::new();
-    task.spawn(connection);
+    task.spawn_on(connection, &super::netlink_thread::runtime()?);
     let (mut mtus, mut main) = (RouteMtus::new(), Vec::new());
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let routes = handle.route().dump().match_family(family).execute();

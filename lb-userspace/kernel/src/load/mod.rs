@@ -21,6 +21,7 @@ mod host_requirements;
 mod interface_claim;
 mod layout_check;
 pub mod leftovers;
+mod link_check;
 mod loader;
 mod map_definitions;
 mod needs;
@@ -66,6 +67,7 @@ use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_config::{Config, Hook};
 use lb_host::network::hook::HookAdvice;
 use lb_host::network::interface::Interface;
+use link_check::LinkCheck;
 pub use needs::Needs;
 use nix::fcntl::Flock;
 use object::is_permission_error;
@@ -166,8 +168,7 @@ pub struct Datapath {
     last_pin_failure: Option<Instant>,
     /// The time since which all NICs have been missing.
     interface_gone_since: Option<Instant>,
-    /// When the pinned links were checked last.
-    last_link_check: Instant,
+    link_check: LinkCheck,
     pins: PathBuf,
     /// Open handles of everything that is pinned in `pins`.
     pinned_objects: PinnedObjects,
@@ -287,7 +288,7 @@ impl Datapath {
             reply_hooks: None,
             last_pin_failure: None,
             interface_gone_since: None,
-            last_link_check: Instant::now(),
+            link_check: LinkCheck::new(),
             pins,
             pinned_objects,
             lock,

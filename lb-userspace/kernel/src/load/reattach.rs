@@ -1,6 +1,6 @@
 //! Keeps the data path pinned and attached while the agent runs.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use lb_api::{Concern, Urgency};
@@ -19,9 +19,6 @@ const INTERFACE_GONE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pause between attempts to restore missing pins, or to attach to a NIC.
 const PIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Time between two checks whether the programs are still attached.
-const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether the programs are attached to a NIC.
 #[derive(Debug)]
@@ -42,6 +39,12 @@ impl NicState {
             index => Self::Attached(index),
         }
     }
+}
+
+/// Returns true if the link at `pin` has been detached from its NIC. Waits for the RTNL lock.
+fn lacks_nic(pin: &Path) -> bool {
+    let attachment = Link::from_pin(pin).and_then(|link| link.attachment());
+    attachment.is_ok_and(|attachment| attachment.nic.is_none())
 }
 
 impl Datapath {
@@ -114,12 +117,17 @@ impl Datapath {
             }
             _ => self.interface_gone_since = None,
         }
-        let is_check_due = self.last_link_check.elapsed() >= LINK_CHECK_INTERVAL;
-        if is_check_due {
-            self.last_link_check = Instant::now();
-        }
+        let may_be_detached = self.link_check.take_loss();
         for index in 0..self.interfaces.len() {
-            self.update_nic(index, is_check_due, events).await;
+            self.update_nic(index, may_be_detached, events).await;
+        }
+        if self.link_check.is_due() {
+            let nics = self.interfaces.iter().zip(&self.nics);
+            let attached = nics.filter(|(_, state)| matches!(state, NicState::Attached(_)));
+            let pins = Vec::from_iter(attached.flat_map(|(nic, _)| self.link_pins(nic)));
+            let is_lost = pins.iter().any(|pin| self.is_lost(pin));
+            self.link_check
+                .start(move || is_lost || pins.iter().any(|pin| lacks_nic(pin)));
         }
         Ok(())
     }
@@ -204,16 +212,18 @@ impl Datapath {
 
     /// Returns true if a program is no longer attached to the NIC.
     fn is_detached(&self, interface: &Interface) -> bool {
-        let mut attach_points = self.attach_points.iter();
-        attach_points.any(|attach_point| {
-            let pin = attach_point.pin(&self.pins, interface);
-            // The pin was removed before the agent had opened it, which has ended the link.
-            let is_lost = !self.pinned_objects.contains(&pin) && !has_pin(&pin);
-            is_lost
-                || Link::from_pin(&pin)
-                    .and_then(|link| link.attachment())
-                    .is_ok_and(|attachment| attachment.nic.is_none())
-        })
+        self.link_pins(interface)
+            .any(|pin| self.is_lost(&pin) || lacks_nic(&pin))
+    }
+
+    fn link_pins(&self, interface: &Interface) -> impl Iterator<Item = PathBuf> {
+        let attach_points = self.attach_points.iter();
+        attach_points.map(|attach_point| attach_point.pin(&self.pins, interface))
+    }
+
+    /// Returns true if a pin was removed before the agent had opened it, which has ended its link.
+    fn is_lost(&self, pin: &Path) -> bool {
+        !self.pinned_objects.contains(pin) && !has_pin(pin)
     }
 
     async fn attach_to(&mut self, interface: &Interface) -> Result<(), OpenError> {
