@@ -23,6 +23,8 @@ tests:
       - { series: 'lb_server_status{instance="a", pool="kv", server="n1", state="DOWN"}', values: '0x180' }
       - { series: 'lb_server_status{instance="a", pool="kv", server="n1", state="UP"}', values: '1x180' }
       - { series: 'lb_server_state_changes_total{instance="a", pool="kv", server="n1"}', values: '1x90 3x89' }
+      - { series: 'lb_server_certificate_expiry_timestamp_seconds{instance="a", pool="kv", server="n1"}', values: '86400x180' }
+      - { series: 'lb_server_certificate_expires_soon{instance="a", pool="kv", server="n1"}', values: '0x180' }
       - { series: 'lb_table_used_ratio{instance="a", table="connections"}', values: '0.4x180' }
       - { series: 'lb_service_refused_total{instance="a", service="w", reason="no_target"}', values: '7x180' }
       - { series: 'lb_service_connections_total{instance="a", service="w"}', values: '0+10x180' }
@@ -47,6 +49,7 @@ tests:
       - { eval_time: 29m, alertname: LbLeaderChanges }
       - { eval_time: 29m, alertname: LbNoTarget }
       - { eval_time: 29m, alertname: LbServerDown }
+      - { eval_time: 29m, alertname: LbCertificateExpires }
       - { eval_time: 29m, alertname: LbPathBroken }
       - { eval_time: 29m, alertname: LbServerFlaps }
       - { eval_time: 29m, alertname: LbTableNearlyFull }
@@ -334,3 +337,18 @@ tests:
       # Both alerts end two minutes after the last rejection.
       - { eval_time: 240s, alertname: LbMostRefused }
       - { eval_time: 240s, alertname: LbConnectionsRefused, exp_alerts: [*full] }
+
+  - name: a certificate expires soon
+    interval: 10s
+    input_series:
+      - { series: 'lb_server_certificate_expiry_timestamp_seconds{instance="a", pool="kv", server="n1"}', values: '86400x25' }
+      - { series: 'lb_server_certificate_expires_soon{instance="a", pool="kv", server="n1"}', values: '1x25' }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: LbCertificateExpires }
+      - eval_time: 3m
+        alertname: LbCertificateExpires
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, pool: kv, server: n1 }
+            exp_annotations:
+              summary: "a: the certificate of kv/n1 expires at 1970-01-02 00:00:00 +0000 UTC"
+              description: "Renew it, or the server's checks and clients fail. lb sees a new certificate within a minute."

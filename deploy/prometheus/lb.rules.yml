@@ -117,6 +117,14 @@ groups:
           summary: "{{ $labels.instance }}: {{ $labels.pool }}/{{ $labels.server }} is DOWN"
           description: "{{ if eq $value 0.0 }}No server of its pool is UP.{{ else if eq $value 1.0 }}Only one server of its pool is UP.{{ else }}{{ $value }} servers of its pool are UP; a cluster with elections needs more than half.{{ end }} `lb explain {{ $labels.pool }}/{{ $labels.server }}` shows its last check."
 
+      - alert: LbCertificateExpires # the certificate of a server expires soon, or has expired
+        expr: lb_server_certificate_expiry_timestamp_seconds and lb_server_certificate_expires_soon == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: the certificate of {{ $labels.pool }}/{{ $labels.server }} expires at {{ $value | humanizeTimestamp }}"
+          description: "Renew it, or the server's checks and clients fail. lb sees a new certificate within a minute."
+
       - alert: LbPathBroken # the kernel path does not reach a server
         expr: lb_server_path_broken == 1
         for: 1m

@@ -113,6 +113,15 @@ impl fmt::Display for CheckStatus {
     }
 }
 
+/// The TLS certificate of a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateStatus {
+    /// When it expires, in milliseconds since 1970.
+    pub expires_unix_ms: u64,
+    /// True if less than two weeks and less than a fifth of its validity period are left.
+    pub expires_soon: bool,
+}
+
 /// Statistics about the checks of a pool's servers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CheckStats {

@@ -36,7 +36,7 @@ pub use change::{
     AcceptRequest, AcceptResponse, Change, ChangeRequest, ChangeResponse, Confirmation,
     PauseRequest, PauseResponse, ResumeRequest,
 };
-pub use checks::{CheckCause, CheckCode, CheckStats};
+pub use checks::{CertificateStatus, CheckCause, CheckCode, CheckStats};
 pub use concern::{Concern, NO_CLAIM, Urgency, lasting};
 pub use events::{AgentEvent, EventFilter, EventKind, Events};
 pub use explanation::Explanation;
@@ -463,6 +463,9 @@ pub struct ServerStatus {
     pub broken_paths: Vec<IpAddr>,
     /// True if it is DOWN, and has passed its last check, but fewer than `rise` in a row.
     pub is_rising: bool,
+    /// The last certificate that has passed the verification of the checks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<CertificateStatus>,
 }
 
 words! {

@@ -27,6 +27,7 @@ mod pauses;
 mod planner;
 pub mod rebalance_plan;
 mod reload;
+mod removed_policies;
 mod removed_services;
 pub mod replication;
 mod requests;
@@ -58,7 +59,7 @@ use crate::agent::member_lists::MemberLists;
 use crate::agent::planner::Planner;
 use crate::agent::services::Services;
 use crate::durations::COMMAND_WAIT;
-use crate::event::{Answer, ClientFailure, Event, LookupFailure, Role};
+use crate::event::{Answer, ClientFailure, Event, HostRules, LookupFailure, Role};
 use crate::fate::{Deadline, DrainPolicy};
 use crate::layers::Discovered;
 use crate::pool::Pool;
@@ -109,14 +110,16 @@ impl Agent {
     /// connections to it, and as the leader if it is the target of a write service. So a restart of
     /// the agent changes no connection.
     pub fn new(config: Config, installed: KernelTables, now: Instant) -> (Self, Vec<Action>) {
-        Self::with_records(config, installed, Records::new(), now)
+        Self::with_records(config, installed, Records::new(), Arc::default(), now)
     }
 
-    /// Like [`Self::new`], with what the previous agent knew about the clusters.
+    /// Like [`Self::new`], with what the previous agent knew about the clusters, and with the host's
+    /// `rules` for the first plan.
     pub(crate) fn with_records(
         config: Config,
         installed: KernelTables,
         mut records: Records,
+        rules: Arc<HostRules>,
         now: Instant,
     ) -> (Self, Vec<Action>) {
         let clusters = records
@@ -148,7 +151,7 @@ impl Agent {
             planner: Planner::default(),
             member_lists: MemberLists::default(),
             stalls: Stalls::new(now),
-            paths: paths::Paths::new(&config, &installed),
+            paths: paths::Paths::new(&config, &installed, rules),
             path_check: path_check::PathCheck::default(),
             first_servers: FirstServers::default(),
             silences: BTreeMap::new(),
@@ -216,8 +219,7 @@ impl Agent {
                 Vec::new()
             }
             Event::HostRules { rules } => {
-                self.paths.set_rules(rules);
-                self.planner.review(self.pools.keys());
+                self.replace_rules(now, rules);
                 Vec::new()
             }
             Event::MarksRouted { server, marks } => {
@@ -264,6 +266,7 @@ impl Agent {
             }
             Event::Established { counts } => {
                 self.record_established(now, &counts);
+                self.count_connections_after_policy(now, &counts);
                 Vec::new()
             }
             Event::PathsProbed { results } => self.record_probes(now, results),
@@ -467,6 +470,7 @@ impl Agent {
         let mut actions: Vec<Action> = actions.collect();
         self.end_pauses(now);
         self.paths.confirm_detours(&self.pools, &mut self.planner);
+        self.expire_removed_policies(now);
         self.planner.request_if(self.draining.is_postponed());
         member_lists::request_due(
             now,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use lb_api::Role;
-use lb_api::{CheckCause, CheckCode};
+use lb_api::{CertificateStatus, CheckCause, CheckCode};
 use lb_common::tables::target::{Hop, TargetId};
 use lb_common::wire::addr::Mac;
 use lb_config::{Config, Host, MemberList, Mode, PoolName, ReplicaTest, ServerKey, ServerName};
@@ -321,6 +321,22 @@ pub struct CheckReport {
     pub service: Option<Outcome>,
     /// True if the check has passed at its own port, so `outcome` is that of the service port.
     pub only_service_port_fails: bool,
+    /// When the newest connection of the checks was opened that the service port has accepted. A check
+    /// may use the connection of an earlier one.
+    pub service_port_reached: Option<Instant>,
+    /// What the checks know about the server's certificate. `None` if they do not verify it.
+    pub certificate: Option<Box<Certificate>>,
+}
+
+/// The results of the full TLS handshakes with a server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Certificate {
+    /// When a certificate has last passed the verification.
+    pub verified_at: Option<Instant>,
+    /// The expiry of that certificate.
+    pub expiry: Option<CertificateStatus>,
+    /// Since when each certificate has failed the verification.
+    pub rejected_since: Option<Instant>,
 }
 
 impl CheckReport {

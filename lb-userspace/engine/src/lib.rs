@@ -58,8 +58,8 @@ pub use agent::replication::{Refusal, TargetDescription};
 pub use agent::status::Summary;
 pub use balancer::Balancer;
 pub use event::{
-    Answer, CheckReport, ClientFailure, Event, Identity, LookupFailure, LroNics, NextHop, Outcome,
-    ProbeResult, Role, RoleReport, SentinelLeader, ServerPath, WatchReport,
+    Answer, Certificate, CheckReport, ClientFailure, Event, Identity, LookupFailure, LroNics,
+    NextHop, Outcome, ProbeResult, Role, RoleReport, SentinelLeader, ServerPath, WatchReport,
 };
 pub use fate::table_of_open_connections;
 pub use lb_config::AdminState;

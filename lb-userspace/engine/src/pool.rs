@@ -4,6 +4,7 @@
 //! problems and requests immediate checks if it needs them. It does not know services or tables.
 
 mod answers;
+mod certificates;
 mod common_failure;
 pub(crate) mod discovery;
 mod leadership;
@@ -398,6 +399,8 @@ impl Pool {
                     took: elapsed,
                     service: None,
                     only_service_port_fails: false,
+                    service_port_reached: None,
+                    certificate: None,
                 };
                 let reason = report.detail.clone();
                 member.last_check = Some((report, now));

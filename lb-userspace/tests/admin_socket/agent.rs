@@ -347,6 +347,7 @@ fn server(number: u8, state: ServerState, role: Role, check: Option<CheckStatus>
         broken_paths: Vec::new(),
         is_removed: false,
         is_rising: false,
+        certificate: None,
         agent: None,
         why: vec![
             "checks: UP".to_owned().into(),

@@ -236,6 +236,9 @@ impl Logins {
         });
 
         self.site.stop_lb();
+        // A server that has worked would only count as unchecked.
+        let record = self.site.balancer.socket().with_file_name("clusters.json");
+        std::fs::remove_file(record).unwrap();
         let failed_before = self.failed_logins();
         self.start_lb(&trusting(&wrong));
         self.expect("L6RSP");

@@ -252,7 +252,11 @@ fn check_takeover(hook: Hook, family: Family, what: &str) {
 
 /// Waits until a new connection takes the proxy or the kernel path, and returns it.
 fn connect_by(site: &Site, is_proxied: bool) -> Echo {
-    let has_path = || site.lb_output(&["status"]).contains("The proxy serves") == is_proxied;
+    // An agent that has just been started only answers after the verifier.
+    let has_path = || {
+        let status = site.balancer.lb(&["status"]);
+        status.is_ok_and(|status| status.contains("The proxy serves") == is_proxied)
+    };
     assert!(
         wait_until(WAIT_TIMEOUT, has_path),
         "{}",
@@ -331,6 +335,59 @@ fn with_a_list_of_interfaces_the_proxy_for_ipsec_serves_only_them() {
     proxied.ping().unwrap();
     site.wait_for_proxied(2);
     assert!(!stranger_connects());
+}
+
+#[test]
+fn clients_with_a_policy_take_the_proxy_throughout_a_restart() {
+    privileged!(Xfrm);
+    let mut site = Site::builder().hook(Hook::Tc).with_descriptor_store().start();
+    let (client, network) = (site.client().clone(), address::client(1));
+    let policy = format!("dst {network} proto 6 dir out tmpl proto esp level use");
+    ip(site.lab.balancer(), &format!("xfrm policy add {policy}"));
+    assert!(wait_until(WAIT_TIMEOUT, || {
+        connect_by(&site, false);
+        site.lb_output(&["status"]).contains("from a network with an IPsec policy")
+    }));
+
+    assert!(site.balancer.terminate().unwrap().success());
+    site.balancer.start_process().unwrap();
+    let starts = |site: &Site| site.balancer.output().matches("the data path is up").count();
+    let mut open = Vec::new();
+    while starts(&site) < 2 && open.len() < 500 {
+        open.push(client.enter(|| TcpStream::connect(address::WRITE)).unwrap());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    site.wait_for_proxied(open.len() as u64);
+}
+
+/// The checks do not connect to the clients' port, as in an imported file.
+#[test]
+fn a_removed_policy_keeps_the_proxy_while_the_firewall_stops_plain_text() {
+    privileged!(Xfrm);
+    let builder = Site::builder().hook(Hook::Tc);
+    let site = builder.start_with(|it| it.check += ", service_port = false");
+    let (host, server) = (site.lab.balancer(), &site.configuration.servers[0].address);
+    let (address, port) = (server.ip(), server.port());
+    let policy = format!("dst {address} proto 6 dir out tmpl proto esp level use");
+    ip(host, &format!("xfrm policy add {policy}"));
+    connect_by(&site, true);
+
+    let rules = format!(
+        "table ip strict {{ chain out {{
+            type filter hook output priority 0
+            ip daddr {address} tcp dport {port} reject with tcp reset
+        }}; }}"
+    );
+    firewall::load(host, &rules).unwrap();
+    ip(host, "xfrm policy flush");
+    let has_noticed = || site.lb_output(&["status"]).contains("has been removed");
+    assert!(wait_until(WAIT_TIMEOUT, has_noticed));
+    let is_served = || connect(site.client(), Family::V4.write()).is_ok();
+    assert!(!is_served() && has_noticed());
+
+    firewall::load(host, "delete table ip strict").unwrap();
+    assert!(wait_until(WAIT_TIMEOUT, || is_served() && !has_noticed()));
+    connect_by(&site, false);
 }
 
 #[test]

@@ -358,6 +358,8 @@ impl Check {
             took: started.elapsed(),
             service: service_outcome.or(found.new_login),
             only_service_port_fails,
+            service_port_reached: self.server.service_port.reached(),
+            certificate: self.server.certificate(),
         }
     }
 
@@ -405,12 +407,15 @@ impl Check {
         purpose: Purpose,
         deadline: Instant,
     ) -> Result<TcpStream, CheckResult> {
-        let limit = self.connect_limit();
-        let deadline = deadline.min(Instant::now() + limit);
+        let (limit, opened) = (self.connect_limit(), Instant::now());
+        let deadline = deadline.min(opened + limit);
         let Peer {
             ports, send_proxy, ..
         } = self.server;
         let stream = connect_in_time(server, ports, purpose, send_proxy, (deadline, limit)).await;
+        if stream.is_ok() {
+            self.server.service_port.record(server, opened.into_std());
+        }
         stream.map_err(|result| self.settings.attribute_delay(result, deadline))
     }
 

@@ -123,5 +123,7 @@ fn report_of((outcome, detail): CheckResult, found: Findings, began: Instant) ->
         took: Duration::ZERO,
         service: None,
         only_service_port_fails: false,
+        service_port_reached: None,
+        certificate: None,
     }
 }

@@ -48,6 +48,7 @@ mod role_report;
 pub mod schedule;
 mod scheduler;
 mod sentinel;
+mod service_port;
 pub mod sessions;
 mod stream;
 mod tcp;

@@ -1,16 +1,18 @@
 //! How checks connect to a server: its address, source ports and credentials.
 //!
 //! A full TLS handshake needs a signature on both sides. So TLS sessions with each server are
-//! cached, and later connections resume them.
+//! cached, and later connections resume them. A resumed session shows no certificate, so the cache is
+//! emptied each minute.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use lb_api::CertificateStatus;
 use lb_config::{CheckKind, ParsedResponse, Pool, ProxyVersion, Secrets, Sender, Server};
-use lb_engine::CheckReport;
+use lb_engine::{Certificate, CheckReport};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -22,6 +24,7 @@ use tracing::warn;
 use super::connect::{Purpose, SourcePorts, connect};
 use super::http::Token;
 use super::recognition::Recognition;
+use super::service_port::ServicePort;
 use super::stream::Stream;
 use crate::credentials::{
     CredentialFiles, CredentialSettings, Credentials, Validity, explain_tls_error, format_date,
@@ -32,11 +35,16 @@ use crate::credentials::{
 /// used once.
 const MAX_SESSIONS: usize = 8;
 
+/// Time after which the next connection makes a full handshake.
+const SESSION_LIFETIME: Duration = Duration::from_mins(1);
+
 /// The credentials for a pool. All of its servers share them.
 #[derive(Clone, Debug, Default)]
 pub struct PoolCredentials {
     checks: Option<Arc<CredentialFiles>>,
     agents: Option<Arc<CredentialFiles>>,
+    /// See [`PeerSecurity::rejections`].
+    rejections: Arc<AtomicU64>,
     secrets: Arc<Secrets>,
 }
 
@@ -53,6 +61,7 @@ impl PoolCredentials {
                     ..CredentialSettings::default()
                 },
             ),
+            rejections: Arc::default(),
             secrets: Arc::new(Secrets::of_pool(pool)),
         }
     }
@@ -72,7 +81,7 @@ impl PoolCredentials {
                         .and_then(|login| login.user.clone()),
                 )
                 .map(|(path, user)| Arc::new(Token::new(path, user))),
-            ..Peer::new(address, ports, files, &self.secrets, server)
+            ..Peer::new(address, ports, files, self, server)
         }
     }
 
@@ -83,7 +92,7 @@ impl PoolCredentials {
             address,
             ports,
             self.agents.as_ref(),
-            &self.secrets,
+            self,
             server,
         ))
     }
@@ -95,6 +104,7 @@ pub struct Peer {
     /// IP address and port.
     pub address: SocketAddr,
     pub ports: SourcePorts,
+    pub service_port: ServicePort,
     /// The header of the PROXY protocol with which connections begin.
     pub send_proxy: Option<ProxyVersion>,
     /// True if a TLS handshake asks for HTTP/2.
@@ -118,7 +128,10 @@ struct PeerSecurity {
     /// Name that the server's certificate has to contain.
     name: Option<ServerName<'static>>,
     sessions: Mutex<Option<SessionCache>>,
-    expiry: Mutex<CertificateExpiry>,
+    certificate: Mutex<CertificateState>,
+    /// How often a server of the pool has begun to fail the verification. All servers then get a full
+    /// handshake, because the engine compares their results.
+    rejections: Arc<AtomicU64>,
 }
 
 /// TLS sessions with one server. They are only valid with the same credentials.
@@ -126,13 +139,18 @@ struct PeerSecurity {
 struct SessionCache {
     credentials: Arc<Credentials>,
     config: Arc<ClientConfig>,
+    created: Instant,
+    /// The value of [`PeerSecurity::rejections`] at that time.
+    rejections: u64,
 }
 
-/// State of the warning about the server's certificate.
+/// What the handshakes have shown about the server's certificate.
 #[derive(Debug, Default)]
-struct CertificateExpiry {
-    /// Expiry date of the certificate. `None` unless it expires soon.
-    expires_on: Option<String>,
+struct CertificateState {
+    /// The validity period of the last certificate that has passed the verification.
+    validity: Option<Validity>,
+    verified_at: Option<Instant>,
+    rejected_since: Option<Instant>,
     /// Time of the last warning in the log.
     last_warning: Option<Instant>,
 }
@@ -149,7 +167,7 @@ impl Peer {
         address: SocketAddr,
         ports: SourcePorts,
         files: Option<&Arc<CredentialFiles>>,
-        secrets: &Arc<Secrets>,
+        pool: &PoolCredentials,
         server: &Server,
     ) -> Self {
         let security = files.map(|files| {
@@ -164,7 +182,8 @@ impl Peer {
                 files: Arc::clone(files),
                 name,
                 sessions: Mutex::default(),
-                expiry: Mutex::default(),
+                certificate: Mutex::default(),
+                rejections: Arc::clone(&pool.rejections),
             })
         });
         Self {
@@ -175,7 +194,8 @@ impl Peer {
             recognition: None,
             token: None,
             security,
-            secrets: Arc::clone(secrets),
+            service_port: ServicePort::new(server.address),
+            secrets: Arc::clone(&pool.secrets),
             sender: Arc::new(Sender::of(server)),
             was_denied_cleartext: Arc::default(),
         }
@@ -192,6 +212,7 @@ impl Peer {
             recognition: None,
             token: None,
             security: None,
+            service_port: ServicePort::new(address),
             was_denied_cleartext: Arc::default(),
             secrets: Arc::default(),
             sender: Arc::new(Sender {
@@ -200,6 +221,13 @@ impl Peer {
                 ports: [address.port(); 2],
             }),
         }
+    }
+
+    /// Makes the cached TLS sessions older by `time`.
+    #[cfg(test)]
+    pub fn age_sessions(&self, time: Duration) {
+        let mut sessions = self.security.as_ref().unwrap().sessions.lock();
+        sessions.as_mut().unwrap().created -= time;
     }
 
     /// Returns a response of this server, for conditions.
@@ -269,12 +297,19 @@ impl Peer {
                     Some(verifier) => verifier.verify_chain(connection.peer_certificates(), &name),
                     None => Ok(()),
                 };
-                if verified.is_ok() {
-                    security.check_expiry(connection);
+                match verified {
+                    Ok(()) => security.record_verified(connection),
+                    Err(_) => security.record_rejected(),
                 }
                 Ok((Box::new(stream), verified.map_err(io::Error::other)))
             }
-            Err(error) if explain_tls_error(&error).is_some() => Err(error),
+            Err(error) if explain_tls_error(&error).is_some() => {
+                let cause = error.get_ref().and_then(|it| it.downcast_ref::<rustls::Error>());
+                if matches!(cause, Some(rustls::Error::InvalidCertificate(_))) {
+                    security.record_rejected();
+                }
+                Err(error)
+            }
             Err(error) => {
                 let why = format!("it closed the connection during the TLS handshake: {error}");
                 Err(io::Error::other(rustls::Error::General(why)))
@@ -341,10 +376,7 @@ impl Peer {
     /// Returns a warning if the server's certificate or the client's certificate expires soon.
     pub fn expiry_warning(&self) -> Option<String> {
         let security = self.security.as_ref()?;
-        let expiry = security.expiry.lock();
-        let server_warning = expiry.expires_on.as_ref();
-        let server_warning =
-            server_warning.map(|date| format!("its certificate expires on {date}"));
+        let server_warning = security.warn_about_expiry();
         let client_warning = security
             .files
             .current()
@@ -352,46 +384,78 @@ impl Peer {
         let warnings: Vec<String> = server_warning.into_iter().chain(client_warning).collect();
         (!warnings.is_empty()).then(|| warnings.join("; "))
     }
+
+    /// Returns what is known about the server's certificate, or `None` if it is not verified.
+    pub fn certificate(&self) -> Option<Box<Certificate>> {
+        let security = self.security.as_ref().filter(|it| it.verifies())?;
+        let state = security.certificate.lock();
+        let expiry = state.validity.map(|validity| {
+            let end = validity.not_after.duration_since(UNIX_EPOCH);
+            CertificateStatus {
+                expires_unix_ms: end.unwrap_or_default().as_secs().saturating_mul(1000),
+                expires_soon: validity.expires_soon(),
+            }
+        });
+        Some(Box::new(Certificate {
+            verified_at: state.verified_at,
+            expiry,
+            rejected_since: state.rejected_since,
+        }))
+    }
 }
 
 impl PeerSecurity {
-    /// Checks the validity period of the server's certificate after a full handshake.
-    fn check_expiry(&self, connection: &ClientConnection) {
-        let is_verified = self
-            .files
-            .settings
-            .tls
-            .as_ref()
-            .is_some_and(|tls| tls.verify);
-        if !is_verified || connection.handshake_kind() == Some(HandshakeKind::Resumed) {
-            return;
+    fn verifies(&self) -> bool {
+        let tls = self.files.settings.tls.as_ref();
+        tls.is_some_and(|tls| tls.verify)
+    }
+
+    /// Stores the server's certificate after a full handshake.
+    fn record_verified(&self, connection: &ClientConnection) {
+        let mut state = self.certificate.lock();
+        state.rejected_since = None;
+        if self.verifies() && connection.handshake_kind() != Some(HandshakeKind::Resumed) {
+            let chain = connection.peer_certificates();
+            state.validity = chain.and_then(|chain| Validity::of(chain.first()?));
+            state.verified_at = Some(Instant::now());
         }
-        let chain = connection.peer_certificates();
-        let validity = chain.and_then(|chain| Validity::of(chain.first()?));
-        let expiry_date = validity.filter(|validity| validity.expires_soon());
-        let expiry_date = expiry_date.map(|validity| format_date(validity.not_after));
-        let mut expiry = self.expiry.lock();
-        if let Some(date) = &expiry_date
-            && is_due_daily(&mut expiry.last_warning)
-        {
+    }
+
+    fn record_rejected(&self) {
+        let mut state = self.certificate.lock();
+        if state.rejected_since.is_none() {
+            state.rejected_since = Some(Instant::now());
+            self.rejections.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Returns a warning if the server's certificate expires soon, and logs it once a day.
+    fn warn_about_expiry(&self) -> Option<String> {
+        let mut state = self.certificate.lock();
+        let validity = state.validity.filter(|validity| validity.expires_soon())?;
+        let date = format_date(validity.not_after);
+        if is_due_daily(&mut state.last_warning) {
             let (pool, server) = (&self.files.pool, &self.server);
             warn!(%pool, %server, "the server's certificate expires on {date}: renew it, or its \
                                    checks will fail");
         }
-        expiry.expires_on = expiry_date;
+        Some(format!("its certificate expires on {date}"))
     }
 
     /// Returns the TLS settings for the next connection, or `None` without TLS.
     fn client_config(&self, credentials: &Arc<Credentials>) -> Option<Arc<ClientConfig>> {
         let shared_config = credentials.tls.as_ref()?;
+        let validity = self.certificate.lock().validity;
+        let has_expired = validity.is_some_and(|it| it.not_after < SystemTime::now());
+        let rejections = self.rejections.load(Relaxed);
         let mut sessions = self.sessions.lock();
-        if let Some(SessionCache {
-            credentials: cached_credentials,
-            config,
-        }) = &*sessions
-            && Arc::ptr_eq(cached_credentials, credentials)
+        if let Some(cache) = &*sessions
+            && Arc::ptr_eq(&cache.credentials, credentials)
+            && cache.created.elapsed() < SESSION_LIFETIME
+            && cache.rejections == rejections
+            && !has_expired
         {
-            return Some(Arc::clone(config));
+            return Some(Arc::clone(&cache.config));
         }
         let mut config = ClientConfig::clone(shared_config);
         config.resumption = Resumption::in_memory_sessions(MAX_SESSIONS);
@@ -399,6 +463,8 @@ impl PeerSecurity {
         *sessions = Some(SessionCache {
             credentials: Arc::clone(credentials),
             config: Arc::clone(&config),
+            created: Instant::now(),
+            rejections,
         });
         Some(config)
     }

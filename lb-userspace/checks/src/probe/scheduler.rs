@@ -464,5 +464,7 @@ fn aborted_report(began: Instant, outcome: Outcome, why: String) -> CheckReport 
         took: began.elapsed(),
         service: None,
         only_service_port_fails: false,
+        service_port_reached: None,
+        certificate: None,
     }
 }

@@ -31,13 +31,14 @@ impl Agent {
         let Some(pool) = self.pools.get_mut(name).map(Arc::make_mut) else {
             return actions;
         };
+        pool.compare_certificates(server, &mut report, &mut actions);
         pool.checks.add(report.outcome.code().word(), report.took);
         if let Some(index) = pool.as_first_check(server, &report) {
             // The servers that it names get their first check anyway.
             pool.store_check(now, index, report, &mut actions);
             self.undecided.insert(name.clone());
         } else if let Some(report) = pool.record_unchanged_check(now, server, report) {
-            actions = self.update_pool(name, |pool| pool.record_check(now, server, report));
+            actions.extend(self.update_pool(name, |pool| pool.record_check(now, server, report)));
             // If the only server fails before the next tick, the other members are never found.
             if self.pools[name].members.len() == 1 {
                 let pool = self.config.pools.get(name);

@@ -13,6 +13,7 @@ use lb_api::Concern;
 use lb_config::{Access, Config, Mode, PoolName, Service};
 
 use crate::agent::planner::Planner;
+use crate::agent::removed_policies::RemovedPolicies;
 use crate::agent::{Agent, Pools};
 use crate::event::{LroNics, NextHop};
 use crate::host_rules::{
@@ -40,6 +41,7 @@ pub(super) struct Paths {
     /// True if the previous agent has left targets. It has compared them with the firewall.
     is_adopted: bool,
     rules: Arc<HostRules>,
+    pub removed_policies: RemovedPolicies,
     /// The results of searches in `rules`. A host can have thousands of rules, and each plan and each
     /// status needs the results.
     findings: Arc<Mutex<BTreeMap<Side, Vec<Finding>>>>,
@@ -47,13 +49,14 @@ pub(super) struct Paths {
 
 impl Paths {
     /// Adopts the routes in the tables of the previous agent.
-    pub fn new(config: &Config, installed: &KernelTables) -> Self {
+    pub fn new(config: &Config, installed: &KernelTables, rules: Arc<HostRules>) -> Self {
         let targets = installed.targets.values();
         let targets = targets.filter(|target| target.mode != Mode::Proxy);
         let routes = targets.map(|target| (target.server.ip(), Ok(target.next_hop)));
         Self {
             routes: Arc::new(routes.collect()),
             is_adopted: !installed.targets.is_empty(),
+            rules,
             pools_by_address: Arc::new(pools_by_address(config)),
             ..Self::default()
         }
@@ -151,7 +154,8 @@ impl Paths {
         service: &Service,
         servers: impl IntoIterator<Item = SocketAddr>,
     ) -> Vec<Finding> {
-        if self.rules.is_empty() && self.routed_marks.is_empty() {
+        if self.rules.is_empty() && self.routed_marks.is_empty() && self.removed_policies.is_empty()
+        {
             return Vec::new();
         }
         let mut findings = self.find(Side::Clients(service.listen));
@@ -168,9 +172,24 @@ impl Paths {
                     HostRules::add_mark_route(&mut found, marks, is_incomplete);
                 }
                 findings.extend(found);
+                let removed = self.removed_policies.get(&service.server_address(server));
+                findings.extend(removed.map(|policy| policy.finding.clone()));
             }
         }
         findings
+    }
+
+    /// Returns the strictest IPsec policy for the connections to this address and port.
+    pub fn present_policy(&self, server: SocketAddr) -> Option<Finding> {
+        let next_hop = self.next_hop(server.ip());
+        let next_hop = next_hop.filter(|hop| !hop.local && !self.rules.ipsec.chains.is_empty())?;
+        let findings = self.find(Side::Server {
+            server,
+            source: next_hop.snat,
+            nic: next_hop.hop.ifindex,
+        });
+        let policies = findings.into_iter().filter(|it| it.kind.is_ipsec());
+        policies.min_by_key(|it| (!it.applies, it.kind))
     }
 
     fn find(&self, side: Side) -> Vec<Finding> {
@@ -384,7 +403,7 @@ impl Agent {
         concerns
     }
 
-    fn kernel_services(&self) -> impl Iterator<Item = &Service> {
+    pub(super) fn kernel_services(&self) -> impl Iterator<Item = &Service> {
         let services = self.config.services.values();
         services.filter(|service| !service.mode.is_proxy())
     }

@@ -58,7 +58,8 @@ impl Agent {
     /// Returns the highest target for which the agent needs
     /// [`Event::Established`](crate::Event::Established) each second.
     pub fn last_suspect_target(&self) -> Option<TargetId> {
-        self.silences.keys().next_back().copied()
+        let after_policy = self.targets_after_policy().into_iter().map(|(id, _)| id);
+        after_policy.chain(self.silences.keys().copied()).max()
     }
 
     pub(super) fn record_established(&mut self, now: Instant, counts: &[u64]) {

@@ -444,6 +444,7 @@ fn server_status(member: &Member, now: Instant) -> ServerStatus {
         broken_paths: Vec::new(),
         is_rising: member.state() == ServerState::Down
             && matches!(member.phase, Phase::Down { passes: 1.. }),
+        certificate: member.certificate().and_then(|it| it.expiry),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Combines the configuration file with the state of the previous agent.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use lb_api::PeerStatus;
 use lb_config::{Clock, Config, Renames, ResolvedHosts};
@@ -10,6 +11,7 @@ use super::output::report_dropped;
 use super::records::SavedRecords;
 use super::{Balancer, BalancerAction, Report, StateFile};
 use crate::coordination::{Coordination, RequestId, Saved};
+use crate::host_rules::HostRules;
 use crate::layers::{HostNetwork, Layers, PodReports};
 use crate::record::Records;
 use crate::record::release_0_3::parse_records;
@@ -22,6 +24,7 @@ pub struct Startup {
     layers: Layers,
     commands: Saved,
     records: Records,
+    rules: Arc<HostRules>,
     actions: VecDeque<BalancerAction>,
 }
 
@@ -32,6 +35,7 @@ impl Startup {
             layers: Layers::new(file),
             commands: Saved::default(),
             records: Records::new(),
+            rules: Arc::default(),
             actions: VecDeque::new(),
         }
     }
@@ -110,6 +114,11 @@ impl Startup {
         Ok(config)
     }
 
+    /// Stores the host's rules, so that the first plan does not bypass an IPsec policy.
+    pub fn set_rules(&mut self, rules: Arc<HostRules>) {
+        self.rules = rules;
+    }
+
     /// Returns the balancer, which adopts the `installed` tables. `is_adopted` is true if the
     /// connection table is that of the previous agent. `links` are the other balancers.
     pub fn finish(
@@ -123,6 +132,7 @@ impl Startup {
             layers,
             commands,
             records,
+            rules,
             mut actions,
         } = self;
         let coordination = Coordination::start(&layers.file, commands, links, is_adopted, clock);
@@ -130,8 +140,13 @@ impl Startup {
             // The commands of this agent are not recorded, so an old log would undo them later.
             actions.push_back(BalancerAction::Save(StateFile::Peers, None));
         }
-        let (mut agent, first_actions) =
-            Agent::with_records(layers.effective(clock), installed, records, clock.now);
+        let (mut agent, first_actions) = Agent::with_records(
+            layers.effective(clock),
+            installed,
+            records,
+            rules,
+            clock.now,
+        );
         agent.set_own_addresses(&layers.network.addresses);
         agent.set_awaits_connections(coordination.is_some());
         let mut balancer = Balancer {

@@ -14,6 +14,9 @@ const USE_THE_PROXY: &str = "set `mode = \"proxy\"` in the service";
 pub(crate) const NOT_REPLICATED: &str =
     "Connections in the proxy are not replicated, so they end when another balancer takes over.";
 
+const AFTER_POLICY: &str = "IPsec may only be restarting, so the kernel path waits until a new \
+    connection of this host has reached the server.";
+
 /// A message names at most this many services or networks.
 const NAMES_MAX: usize = 3;
 
@@ -58,6 +61,7 @@ pub fn describe_findings(
                 // The service is not proxied, so it does not use that server now.
                 Treatment::ProxyService | Treatment::Unneeded => {}
                 Treatment::Refuse => refused.push(finding),
+                Treatment::Bypass if finding.is_removed => {}
                 Treatment::Bypass => bypassed.push(finding),
             }
         }
@@ -106,7 +110,11 @@ fn describe_proxy(config: &Config, entry: &ServiceFindings<'_>) -> Concern {
         .findings
         .iter()
         .filter(|finding| finding.treatment(config, entry.service) == Treatment::ProxyService);
-    let (cause, advice) = match causes.min_by_key(|finding| !finding.applies) {
+    let (cause, advice) = match causes.min_by_key(|it| (it.is_removed, !it.applies)) {
+        Some(finding) if finding.is_removed => (
+            "an IPsec policy for its servers has been removed".to_owned(),
+            AFTER_POLICY.to_owned(),
+        ),
         Some(finding) => {
             let verb = if finding.applies {
                 "applies"
@@ -209,6 +217,7 @@ fn describe_doubts(doubts: &[(String, &Finding)]) -> Option<Concern> {
 
 fn locate(finding: &Finding) -> String {
     match finding.kind {
+        _ if finding.is_removed => format!("The policy has been removed. {AFTER_POLICY}"),
         RuleKind::Ipsec | RuleKind::OptionalIpsec => "See `ip xfrm policy`.".to_owned(),
         _ => format!("See {}.", finding.place),
     }

@@ -76,6 +76,8 @@ pub struct Finding {
     pub place: String,
     /// The bits that the rules can set in the mark of a packet.
     pub mark_bits: u32,
+    /// True for an IPsec policy that is gone, but still counts.
+    pub is_removed: bool,
 }
 
 impl HostRules {
@@ -153,6 +155,7 @@ impl HostRules {
             clients: None,
             place,
             mark_bits: 0,
+            is_removed: false,
         });
     }
 

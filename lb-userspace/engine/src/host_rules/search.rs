@@ -87,6 +87,7 @@ impl Matches {
                     clients: (remotes != *all_remotes).then(|| remotes.networks().into()),
                     place: found.place.clone(),
                     mark_bits: found.mark_bits,
+                    is_removed: false,
                 });
             }
         }

@@ -129,6 +129,8 @@ mod tests {
                 took: timeout,
                 service: None,
                 only_service_port_fails: false,
+                service_port_reached: None,
+                certificate: None,
             };
             suspicion.record_failure(&report, 3, fast_interval, is_spaced)
         });

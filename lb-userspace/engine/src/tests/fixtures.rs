@@ -286,6 +286,8 @@ pub fn checked(now: Instant, number: u8, response: Response) -> Event {
                 Response::LeaderWithServicePortRefused(_)
                     | Response::LeaderWithServicePortTimeout(_)
             ),
+            service_port_reached: outcome.passed().then_some(now - CHECK_DURATION),
+            certificate: None,
         },
     }
 }

@@ -11,6 +11,7 @@ use lb_api::{Concern, DrainingTarget, PeerStatus};
 use lb_common::tables::service::ServiceId;
 use lb_config::{Config, Hook, OnStop, Service, Vips};
 use lb_engine::balancer::StateFile;
+use lb_engine::host_rules::HostRules;
 use lb_engine::{Agent, Event, KernelTables, NicVips, Notice, Op, PathProbe};
 use lb_host::network::host_checks::MissedClients;
 use lb_host::network::interface::Interface;
@@ -76,12 +77,12 @@ pub(crate) struct DataPaths {
 
 impl DataPaths {
     /// Starts the data paths without changing the host. Also returns what they have adopted from a
-    /// previous agent.
+    /// previous agent, and the rules of the host.
     pub(super) fn start(
         datapath: Option<Datapath>,
         files: StateFiles,
         surroundings: &Surroundings<'_>,
-    ) -> Result<(Self, KernelTables), RunError> {
+    ) -> Result<(Self, KernelTables, Arc<HostRules>), RunError> {
         let &Surroundings {
             config,
             events,
@@ -110,7 +111,6 @@ impl DataPaths {
         let proxy = Proxy::start(installed.clone(), inheritance, programs, events.clone());
         let (mut proxy, clients) = proxy.map_err(io_error("start the proxy"))?;
         proxy.prepare(config).map_err(RunError::Listen)?;
-        proxy.configure(config);
 
         let vip_interfaces = match &datapath {
             Some(datapath) => Some(datapath.vip_interfaces()),
@@ -130,6 +130,7 @@ impl DataPaths {
 
         let start = |parts| KernelPath::start(parts, &in_kernel, proxy.reader(), surroundings);
         let (kernel, handles) = datapath.zip(tables).map(start).transpose()?.unzip();
+        let rules = handles.as_ref().map(|it| Arc::clone(&it.rules));
         let (queue_maps, log_maps, kernel_reader) = match handles {
             Some(handles) => (Some(handles.queue), Some(handles.log), Some(handles.reader)),
             None => (None, None, None),
@@ -161,12 +162,16 @@ impl DataPaths {
             host_events: host_events.clone(),
             abandoned: AbandonedPaths::default(),
         };
-        Ok((paths, installed))
+        Ok((paths, installed, rules.unwrap_or_default()))
     }
 
     /// Makes the changes on the host that the first plan of `agent` needs.
     pub(super) async fn activate(&mut self, agent: &Agent) -> Result<(), RunError> {
         let config = agent.config();
+        // An inherited listener keeps the previous agent's filter and its networks until the new filter
+        // has them. Otherwise, clients with an IPsec policy would take the kernel path.
+        self.update_proxied_networks(agent);
+        self.proxy.configure(config);
         if let Some(kernel) = &mut self.kernel {
             kernel.check_host(config, self.nics.clone(), self.missed_clients.clone());
         }
@@ -389,9 +394,7 @@ impl DataPaths {
     /// of the kernel's tables report them.
     pub(super) fn refresh(&mut self, agent: &Agent) -> Option<Event> {
         let config = agent.config();
-        if let Some(gate) = self.kernel.as_ref().and_then(|it| it.gate.as_ref()) {
-            gate.set_proxied_networks(agent.proxied_networks());
-        }
+        self.update_proxied_networks(agent);
         if let Some(kernel) = &mut self.kernel {
             // A server that was already unused becomes DOWN without a plan.
             kernel.abort_handshakes(agent);
@@ -409,6 +412,12 @@ impl DataPaths {
                 open: open.into_iter().collect(),
             }
         })
+    }
+
+    fn update_proxied_networks(&self, agent: &Agent) {
+        if let Some(gate) = self.kernel.as_ref().and_then(|it| it.gate.as_ref()) {
+            gate.set_proxied_networks(agent.proxied_networks());
+        }
     }
 
     /// Returns the counters of the targets that may not answer their clients, if there are any.

@@ -9,6 +9,7 @@ use lb_api::Concern;
 use lb_common::tables::lease;
 use lb_common::tables::target::TargetId;
 use lb_config::{Config, Hook, Route};
+use lb_engine::host_rules::HostRules;
 use lb_engine::{Agent, KernelTables, Op, PathProbe};
 use lb_host::network::frame_socket::FrameSocket;
 use lb_host::network::host_checks::{HostChecks, MissedClients, watch_rules};
@@ -74,11 +75,12 @@ pub(super) struct KernelPath {
     egress_failure: Option<Concern>,
 }
 
-/// The maps that other threads own.
+/// The maps that other threads own, and the host's rules for the first plan.
 pub(super) struct KernelHandles {
     pub(super) queue: QueueMaps,
     pub(super) log: LogMaps,
     pub(super) reader: KernelReader,
+    pub(super) rules: Arc<HostRules>,
 }
 
 /// Opens the tables of `datapath`, and returns them with their content.
@@ -121,7 +123,7 @@ impl KernelPath {
         if datapath.hook == Hook::Tc {
             lro::disable_or_watch(config, nics.clone(), events.clone());
         }
-        watch_rules(config, nics.clone(), events.clone());
+        let rules = watch_rules(config, nics.clone(), events.clone());
         let routes = Routes::watch();
         let gate = Gate::start(&datapath, config, nics.clone(), routes.clone())?;
         let closed = gate.as_ref().map(|_| datapath.reopen_typed_map("CLOSED"));
@@ -245,7 +247,15 @@ impl KernelPath {
             host_checks: None,
             egress_failure: None,
         };
-        Ok((path, KernelHandles { queue, log, reader }))
+        Ok((
+            path,
+            KernelHandles {
+                queue,
+                log,
+                reader,
+                rules,
+            },
+        ))
     }
 
     /// Starts the checks of the host. This may change a sysctl.

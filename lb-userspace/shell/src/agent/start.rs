@@ -180,7 +180,7 @@ async fn activate(
     queries: mpsc::Sender<Query>,
 ) -> Result<MainLoop, RunError> {
     let Attached {
-        startup,
+        mut startup,
         config,
         files,
         pod_watches,
@@ -199,7 +199,8 @@ async fn activate(
         nics: &nics,
     };
     let is_adopted = datapath.as_ref().is_some_and(|datapath| datapath.adopted);
-    let (paths, installed) = DataPaths::start(datapath, files.clone(), &surroundings)?;
+    let (paths, installed, rules) = DataPaths::start(datapath, files.clone(), &surroundings)?;
+    startup.set_rules(rules);
     let engine = startup.finish(installed, is_adopted, paths.peer_status(), current_time());
     let mut probes =
         Probes::start(&config, &events).map_err(io_error("start the health checks"))?;

@@ -167,6 +167,8 @@ mod tests {
                 took: Duration::ZERO,
                 service: None,
                 only_service_port_fails: false,
+                service_port_reached: None,
+                certificate: None,
             },
         }
     }

@@ -207,6 +207,8 @@ impl Probes {
             took,
             service: None,
             only_service_port_fails: false,
+            service_port_reached: None,
+            certificate: None,
         };
         let mut evidence = None;
         let report = match network

@@ -413,13 +413,13 @@ impl Database {
         deadline: Instant,
     ) -> impl Future<Output = Result<TcpStream, CheckResult>> + use<> {
         let (peer, limit) = (&self.account.peer, self.connect_timeout);
-        let deadline = deadline.min(Instant::now() + limit);
-        connect_in_time(
-            peer.address,
-            peer.ports,
-            purpose,
-            peer.send_proxy,
-            (deadline, limit),
-        )
+        let (address, port, opened) = (peer.address, peer.service_port.clone(), Instant::now());
+        let deadline = (deadline.min(opened + limit), limit);
+        let connect = connect_in_time(address, peer.ports, purpose, peer.send_proxy, deadline);
+        async move {
+            let stream = connect.await?;
+            port.record(address, opened.into_std());
+            Ok(stream)
+        }
     }
 }

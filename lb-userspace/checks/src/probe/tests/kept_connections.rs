@@ -63,6 +63,26 @@ async fn a_connection_serves_five_checks_and_none_after_a_failure() {
 }
 
 #[tokio::test]
+async fn only_a_new_connection_counts_as_reaching_the_service_port() {
+    let address = serve(|mut stream| async move {
+        while request(&mut stream).await.is_some() {
+            stream.write_all(PLAIN.as_bytes()).await.unwrap();
+        }
+    });
+    let address = address.await;
+    let check = keeping_check(address);
+    let (first, second) = (check.run().await, check.run().await);
+    assert!(first.service_port_reached >= Some(first.began));
+    assert_eq!(second.service_port_reached, first.service_port_reached);
+
+    let mut pool = pool(address, CheckKind::http_get(Some("/".into())), None);
+    pool.servers[0].address.set_port(1);
+    pool.check.service_port = false;
+    let report = super::check(&pool).await;
+    assert!(report.outcome.passed() && report.service_port_reached.is_none());
+}
+
+#[tokio::test]
 async fn failed_checks_share_a_connection_while_clients_wait() {
     let new_check = |address| {
         let mut check = keeping_check(address);

@@ -346,7 +346,13 @@ fn the_refusals_in_a_record_of_release_0_3_continue() {
         let new = parse_records(serde_json::to_string(&old).unwrap().as_bytes()).unwrap();
         assert_eq!(old, new);
         let now = Instant::now();
-        let (agent, _) = Agent::with_records(config, KernelTables::default(), new, now);
+        let (agent, _) = Agent::with_records(
+            config,
+            KernelTables::default(),
+            new,
+            Default::default(),
+            now,
+        );
         let mut test = TestAgent { agent, now };
         (1..=3).for_each(|number| drop(test.handle(route_event(number))));
         test.answer_in("a", 1, Leader(term));

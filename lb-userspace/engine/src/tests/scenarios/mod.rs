@@ -1,6 +1,7 @@
 //! Tests of the agent in typical situations, with simulated time.
 
 mod backup_and_slow_start;
+mod certificates;
 mod clusters;
 mod disconnected_replicas;
 mod discovery;

@@ -51,18 +51,22 @@ pub(super) fn table(kind: RuleKind, test: Test) -> Table {
     }
 }
 
-pub(super) fn set_rules(test: &mut TestAgent, firewall: Table, ipsec: Table) -> Vec<Action> {
+fn host_rules(firewall: Table, ipsec: Table) -> Arc<HostRules> {
     let nic = |name: &str| AttachedNic {
         name: name.to_owned(),
         addresses: [].into(),
     };
-    let rules = Arc::new(HostRules {
+    Arc::new(HostRules {
         ipsec,
         firewall: Arc::new(vec![firewall]),
         nics: [(2, nic("inner")), (3, nic("outer"))].into(),
         failures: Vec::new(),
         is_loaded: true,
-    });
+    })
+}
+
+pub(super) fn set_rules(test: &mut TestAgent, firewall: Table, ipsec: Table) -> Vec<Action> {
+    let rules = host_rules(firewall, ipsec);
     let mut actions = test.handle(Event::HostRules { rules });
     actions.extend(test.wait(TICK));
     actions
@@ -158,8 +162,92 @@ fn a_list_of_interfaces_allows_the_proxy_only_for_rules_that_protect_data() {
     assert!(is_proxied(&next, WRITE) && next.installed().single_target(vip(WRITE)).is_some());
 
     set_rules(&mut test, Table::default(), Table::default());
+    check_leader(&mut test, true);
     assert!(!is_proxied(&test.agent, WRITE));
     assert_eq!(test.writer(), Some(1));
+}
+
+/// Lets the leader pass its checks for some seconds, with or without new connections to its service port.
+fn check_leader(test: &mut TestAgent, reaches_port: bool) {
+    for _ in 0..3 {
+        let mut event = checked(test.now, 1, Leader(Some(5)));
+        if let Event::Checked { report, .. } = &mut event {
+            report.service_port_reached.take_if(|_| !reaches_port);
+        }
+        test.handle(event);
+        test.wait(Duration::from_secs(1));
+    }
+}
+
+fn policy_for_leader() -> Table {
+    table(RuleKind::Ipsec, to_network(server_address(1).ip()))
+}
+
+fn after_removed_policy(config: Config) -> TestAgent {
+    let mut test = TestAgent::with_leader(config);
+    set_rules(&mut test, Table::default(), policy_for_leader());
+    set_rules(&mut test, Table::default(), Table::default());
+    test
+}
+
+#[test]
+fn a_removed_policy_keeps_the_proxy_until_a_new_connection_has_reached_the_port() {
+    for is_by_client in [false, true] {
+        let mut test = after_removed_policy(with_interface());
+        let count = |test: &mut TestAgent, established| {
+            let last = test.agent.last_suspect_target().unwrap();
+            let counts = vec![established; last.0 as usize + 1];
+            test.handle(Event::Established { counts });
+        };
+        for _ in 0..2 {
+            count(&mut test, 7);
+            check_leader(&mut test, false);
+        }
+        assert!(is_proxied(&test.agent, WRITE) && !is_proxied(&test.agent, READ));
+        let concern = test.agent.path_concerns().pop().unwrap();
+        assert!(concern.what.ends_with("has been removed."), "{concern:?}");
+
+        count(&mut test, 7 + u64::from(is_by_client));
+        check_leader(&mut test, !is_by_client);
+        assert!(!is_proxied(&test.agent, WRITE));
+        assert_eq!(test.agent.last_suspect_target(), None);
+    }
+}
+
+#[test]
+fn a_connection_that_may_have_used_a_returned_policy_does_not_select_the_kernel_path() {
+    let mut test = after_removed_policy(with_interface());
+    test.check(1, Leader(Some(5)));
+    test.wait(Duration::from_secs(1));
+    assert!(is_proxied(&test.agent, WRITE));
+    set_rules(&mut test, Table::default(), policy_for_leader());
+    set_rules(&mut test, Table::default(), Table::default());
+    check_leader(&mut test, false);
+    assert!(is_proxied(&test.agent, WRITE));
+}
+
+#[test]
+fn without_the_proxy_and_a_check_of_the_port_any_check_ends_a_removed_policy() {
+    for (mut config, has_proxy) in [(without_fallback(), false), (with_interface(), true)] {
+        for pool in config.pools.values_mut() {
+            pool.check.service_port = false;
+            pool.servers[0].check_address.set_port(8008);
+        }
+        let mut test = after_removed_policy(config);
+        assert_eq!(test.writer().is_some(), has_proxy);
+        check_leader(&mut test, false);
+        assert_eq!(test.writer(), Some(1));
+        assert_eq!(is_proxied(&test.agent, WRITE), has_proxy);
+    }
+}
+
+#[test]
+fn the_first_plan_of_a_restarted_agent_obeys_a_policy() {
+    let test = TestAgent::with_leader(with_interface());
+    let rules = host_rules(Table::default(), policy_for_leader());
+    let (installed, records) = (test.agent.installed().clone(), BTreeMap::new());
+    let (next, _) = Agent::with_records(with_interface(), installed, records, rules, test.now);
+    assert!(is_proxied(&next, WRITE));
 }
 
 #[test]
@@ -186,6 +274,9 @@ fn without_the_proxy_only_a_policy_that_certainly_applies_refuses_connections() 
     assert!(concern.what.starts_with("write refuses"), "{concern:?}");
 
     set_rules(&mut test, Table::default(), Table::default());
+    check_leader(&mut test, false);
+    assert_eq!(test.writer(), None);
+    check_leader(&mut test, true);
     assert!(test.writer() == Some(1) && has_queue(&test));
 }
 

@@ -33,17 +33,20 @@ const FIREWALL_PAUSE_FACTOR: u32 = 200;
 /// The longest pause between two reads of the firewall, as after a program that has hung.
 const FIREWALL_PAUSE_MAX: Duration = Duration::from_secs(600);
 
-/// Sends the rules to `events` after each change. The IPsec policies are sent before this returns, so
-/// that the engine has them before the first route.
-pub fn watch_rules(config: &Config, nics: NicUpdates, events: mpsc::Sender<Event>) {
+/// Sends the rules to `events` after each change. Returns those for the first plan, which include the
+/// IPsec policies.
+pub fn watch_rules(
+    config: &Config,
+    nics: NicUpdates,
+    events: mpsc::Sender<Event>,
+) -> Arc<HostRules> {
     let interfaces = config.interfaces.clone();
     // Without a NIC, all connections are sockets of the host.
     if interfaces.is_empty() {
-        let rules = Arc::new(HostRules {
+        return Arc::new(HostRules {
             is_loaded: true,
             ..HostRules::default()
         });
-        return drop(events.try_send(Event::HostRules { rules }));
     }
     let is_bypassed = config.firewall == Firewall::Bypass;
     let (sender, mut firewall) = watch::channel(is_bypassed.then(Ruleset::default));
@@ -52,9 +55,7 @@ pub fn watch_rules(config: &Config, nics: NicUpdates, events: mpsc::Sender<Event
         tokio::spawn(watch_firewall(sender));
     }
     let mut policies = ipsec::read_policies();
-    let rules = Arc::new(combine(&policies, None, &nics.borrow(), &interfaces));
-    // If the channel is full, the task sends them.
-    let _ = events.try_send(Event::HostRules { rules });
+    let first = Arc::new(combine(&policies, None, &nics.borrow(), &interfaces));
     tokio::spawn(async move {
         let mut reported = None;
         while !events.is_closed() {
@@ -76,6 +77,7 @@ pub fn watch_rules(config: &Config, nics: NicUpdates, events: mpsc::Sender<Event
             policies = ipsec::read_policies().or(policies);
         }
     });
+    first
 }
 
 async fn watch_firewall(sender: watch::Sender<Option<Ruleset>>) {

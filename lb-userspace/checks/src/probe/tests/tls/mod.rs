@@ -194,6 +194,34 @@ async fn later_checks_resume_the_tls_session() {
 }
 
 #[tokio::test]
+async fn a_full_handshake_follows_after_a_minute_or_a_rejected_certificate_in_the_pool() {
+    let directory = tempdir().unwrap();
+    let (ours, names) = (Authority::new("ours"), ["127.0.0.1"]);
+    let good = start_tls_server(&ours.issue(&names), None, OK_RESPONSE).await;
+    let bad = start_tls_server(&Authority::new("theirs").issue(&names), None, OK_RESPONSE).await;
+    let tls = trust_ca_file(ours.file(directory.path()));
+    let pools = [good.address, bad.address].map(|address| tls_pool(address, tls.clone()));
+    let credentials = PoolCredentials::new(&pools[0]);
+    let peers = (pools.each_ref()).map(|it| credentials.to_server(it, &it.servers[0], ports()));
+    let certificate = async |index: usize| {
+        let report = check_at(&pools[index], peers[index].clone()).await;
+        report.certificate.unwrap()
+    };
+    let first = certificate(0).await;
+    assert!(first.expiry.is_some_and(|it| !it.expires_soon));
+    assert_eq!(certificate(0).await, first);
+
+    peers[0].age_sessions(Duration::from_mins(1));
+    assert!(certificate(0).await.verified_at > first.verified_at);
+
+    let since = certificate(1).await.rejected_since;
+    let third = certificate(0).await;
+    assert!(since.is_some() && third.verified_at > since);
+    assert_eq!(certificate(1).await.rejected_since, since);
+    assert_eq!(certificate(0).await, third);
+}
+
+#[tokio::test]
 async fn servers_without_tls_and_silent_servers_are_distinguished() {
     let unverified = || Tls {
         verify: false,

@@ -149,6 +149,16 @@ pub(super) fn write_servers(response: &mut Response, status: &Status) {
         "1 if packets cannot reach the server, independent of its checks.",
         |(_, server)| integer(server.unreachable.is_some()),
     );
+    group.gauge(
+        "lb_server_certificate_expiry_timestamp_seconds",
+        "Unix time at which the server's certificate expires. Only if the checks verify it.",
+        |(_, server)| integer(server.certificate?.expires_unix_ms / 1000),
+    );
+    group.gauge(
+        "lb_server_certificate_expires_soon",
+        "1 if less than two weeks and less than a fifth of the certificate's validity period are left.",
+        |(_, server)| integer(server.certificate?.expires_soon),
+    );
     group.counter(
         "lb_server_state_changes_total",
         "Number of changes of the server's state.",

@@ -23,6 +23,10 @@ fn full_snapshot() -> Snapshot {
     pool.servers[0].lag = Some(3);
     pool.servers[0].is_disconnected = true;
     pool.servers[0].broken_paths = vec![[10, 0, 0, 100].into()];
+    pool.servers[0].certificate = Some(lb_api::CertificateStatus {
+        expires_unix_ms: 1_800_000_000_000,
+        expires_soon: true,
+    });
     let check = pool.servers[0].check.clone();
     pool.servers[0].first_failure = check.map(|check| CheckStatus {
         code: "L7TOUT".to_owned(),
@@ -104,6 +108,8 @@ fn every_metric_has_its_value() {
         "lb_server_check_status{pool=\"p\",server=\"n1\",state=\"L7STS\"} 1",
         "lb_server_first_failure{pool=\"p\",server=\"n1\",state=\"L7TOUT\"} 1",
         "lb_server_path_broken{pool=\"p\",server=\"n1\",source=\"10.0.0.100\"} 1",
+        "lb_server_certificate_expiry_timestamp_seconds{pool=\"p\",server=\"n1\"} 1800000000",
+        "lb_server_certificate_expires_soon{pool=\"p\",server=\"n1\"} 1",
         "lb_server_disconnected{pool=\"p\",server=\"n1\"} 1",
         "lb_service_status{service=\"web\",state=\"no-target\"} 1",
         "lb_service_refused_total{service=\"web\",reason=\"no_target\"} 4",
