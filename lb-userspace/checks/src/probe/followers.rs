@@ -1,4 +1,4 @@
-//! Decides what becomes of a Raft node that answers its HTTP or gRPC check, but neither leads nor passes the
+//! Decides what becomes of a node that answers its HTTP or gRPC check, but neither leads nor passes the
 //! test for replicas.
 
 use lb_config::{Evidence, RoleCheck, RoleSource};
@@ -12,21 +12,22 @@ pub const UNAVAILABLE: u16 = 503;
 /// Returns the result of the check, in which such a node is a replica, the last resort, or has failed.
 /// `result` is that of the request for the role.
 pub fn classify(check: &RoleCheck, result: CheckResult, found: &mut Findings) -> CheckResult {
-    let status = found
-        .http_status
-        .filter(|_| check.evidence == Evidence::Raft);
-    let (Some(status), Some(report)) = (status, &mut found.role) else {
+    let (Some(status), Some(report)) = (found.http_status, &mut found.role) else {
         return found.conclude(result);
     };
     let has_follower_status = match check.uses_grpc() {
         true => check.has_follower_status(),
         false => check.is_follower_status(status),
     };
-    if report.may_follow && has_follower_status {
+    let is_raft = check.evidence == Evidence::Raft;
+    if report.may_follow && has_follower_status && (is_raft || !check.finds_replicas()) {
         // It may be a candidate, whose term must not depose a leader.
         (report.role, report.term) = (Role::Replica, None);
         let denial = found.denial.as_deref().unwrap_or_default();
         return (Outcome::Answered, format!("follower ({denial})"));
+    }
+    if !is_raft {
+        return found.conclude(result);
     }
     if report.may_follow {
         // It is healthy, but nothing shows that its data is fit for reads.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use hyper::StatusCode;
 use lb_config::{
-    CheckKind, Condition, JsonTest, Method, Pattern, ReplicaTest, RoleCheck, RolePage, RoleRequest,
-    RoleSource, StatusRange,
+    CheckKind, Condition, Evidence, JsonTest, Method, Pattern, ReplicaTest, RoleCheck, RolePage,
+    RoleRequest, RoleSource, StatusRange,
 };
 use lb_engine::{Outcome, Role, RoleReport};
 use serde_json::Value as Json;
@@ -195,12 +195,20 @@ async fn find_first_role(
             .filter(|_| answer.status == StatusCode::OK);
         let unmet_condition =
             required_condition.filter(|condition| !condition.matches(&answer_content));
-        let has_role = answer.status == StatusCode::OK && unmet_condition.is_none();
+        // Without elections, `follower_status` says that a stale primary may pass this page, too.
+        let only_selects_readers = page_role == Role::Replica
+            && check.has_follower_status()
+            && check.evidence != Evidence::Raft;
+        let is_unfit =
+            only_selects_readers && first_status.is_some_and(|it| !check.is_follower_status(it));
+        let has_role = answer.status == StatusCode::OK && unmet_condition.is_none() && !is_unfit;
         let reported_role = if has_role { page_role } else { Role::Unknown };
         found.read(peer, &answer_content);
         let lacks_path = page_role == Role::Replica && answer.status.is_client_error();
         found.role = Some(RoleReport {
-            may_follow: lacks_path || !has_role && !check.finds_replicas(),
+            may_follow: lacks_path
+                || !has_role && !check.finds_replicas()
+                || has_role && only_selects_readers,
             ..role_report::parse(peer, check, reported_role, &answer.headers, &answer_content)
         });
         let status_text = describe_status(peer, path, &answer);

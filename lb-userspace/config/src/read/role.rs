@@ -81,7 +81,10 @@ fn check_follower_status(fields: &mut Fields<'_>, source: &RoleSource, evidence:
         // Without a page, the check sends no HTTP, which has been reported.
         RoleSource::Answer { page, replica, .. } => replica.is_some() || page.is_none(),
     };
-    if !only_filters && evidence != Evidence::Raft {
+    // The leader decision then takes such a follower for a server that only denies leading.
+    let only_selects_readers =
+        evidence == Evidence::Election && matches!(source, RoleSource::Paths { .. });
+    if !only_filters && !only_selects_readers && evidence != Evidence::Raft {
         let reason = "needs evidence = \"raft\", because a stale primary can give the same status \
                       while it starts; remove it, and set replica";
         fields.report_unsupported_keys(&["follower_status"], reason);

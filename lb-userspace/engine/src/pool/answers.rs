@@ -33,6 +33,20 @@ impl Pool {
         }
     }
 
+    /// Returns true if a server gets reads because of `role.follower_status`, but only counts as a server
+    /// that denies leading. Without Raft, a stale primary gives the same answer while it starts.
+    fn only_selects_reader(&self, report: &CheckReport) -> bool {
+        report.presumes_replica() && !self.is_raft()
+    }
+
+    /// Returns the role in which a server may be used if it has passed the check with this `answer`.
+    pub(super) fn role_to_confirm(&self, report: &CheckReport, answer: &RoleReport) -> Role {
+        match self.only_selects_reader(report) {
+            true => Role::Replica,
+            false => answer.role,
+        }
+    }
+
     /// Returns the answer in a check, if it has one.
     pub(super) fn answer_in(&self, index: usize, report: &CheckReport) -> Option<RoleReport> {
         let has_identity = report.outcome.passed() || report.identity != Identity::default();
@@ -44,6 +58,9 @@ impl Pool {
             members
                 .any(|(other, member)| other != index && member.last_denial == report.http_status)
         };
+        if self.only_selects_reader(report) {
+            answer.role = Role::Unknown;
+        }
         // An overloaded leader can give the followers' status once. If that counted as following, its
         // next claim would look like a new election.
         let only_denies = answer.role == Role::Replica && answer.may_follow;
@@ -91,10 +108,10 @@ impl Pool {
             return Vec::new();
         };
         let mut servers_to_check = self.possible_leaders(index, &role);
-        let member = &self.members[index];
+        let (member, passed_role) = (&self.members[index], self.role_to_confirm(report, &role));
         if is_outdated
             && !member.answer.as_ref().is_some_and(|answer| {
-                answer.repeats(&role, &answer.identity) && answer.confirmed == role.role
+                answer.repeats(&role, &answer.identity) && answer.confirmed == passed_role
             })
         {
             servers_to_check.push(index);
@@ -115,14 +132,15 @@ impl Pool {
             self.members[index].lag = role.lag;
             self.members[index].record_tests(&role.passed_tests, fall);
         }
-        let confirmed = report.outcome.passed().then_some(role.role);
+        let confirmed = report.outcome.passed().then_some(passed_role);
         self.store_answer(
             (report.began, now),
             index,
             (role, report.identity.clone()),
             confirmed,
         );
-        self.record_word(index, report.outcome.passed());
+        let has_shown_role = report.outcome.passed() && !self.only_selects_reader(report);
+        self.record_word(index, has_shown_role);
         servers_to_check
     }
 

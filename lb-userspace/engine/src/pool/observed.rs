@@ -77,7 +77,7 @@ impl Pool {
                     .is_some_and(|(last, _)| last.began == answer.asked)
                     && answer.repeats(role, &report.identity)
                     && (!report.outcome.passed()
-                        || answer.confirmed == role.role
+                        || answer.confirmed == self.role_to_confirm(report, role)
                             && [member.lag, answer.report.lag].map(effect) == [effect(role.lag); 2]
                             && role.passed_tests == member.passed_tests)
             }

@@ -246,7 +246,9 @@ impl Decision<'_> {
         let may_be_successor = facts.is_doubtful_nominee(index)
             && (facts.vote.as_ref()).is_some_and(|vote| facts.now < vote.since + SETTLE_TIME);
         let is_stranger = match reason {
-            Reason::NoClaim if has_long_denied => return Some(Note::Belongs),
+            Reason::NoClaim | Reason::Follows(Link::Unproven) if has_long_denied => {
+                return Some(Note::Belongs);
+            }
             Reason::Follows(Link::Current) | Reason::Belongs => return Some(Note::Belongs),
             Reason::Follows(Link::OtherHistory) if voice.origin == Origin::Found => {
                 return Some(Note::HasLeft);

@@ -468,6 +468,30 @@ async fn any_4xx_status_says_that_the_path_for_replicas_is_absent() {
 }
 
 #[tokio::test]
+async fn without_raft_follower_status_only_presumes_a_replica() {
+    const PAGES: &[Page] = &[
+        ("GET /primary", "503 No", "", ""),
+        ("GET /health", "200 OK", "", ""),
+        ("GET /missing", "404 No", "", ""),
+    ];
+    let address = pages(PAGES, AfterAnswer::Hang).await;
+    for (role, passes) in [
+        ("follower_status = 503", true),
+        ("follower_status = 429", false),
+        ("follower_status = 503, replica = '/health'", true),
+        ("follower_status = 429, replica = '/health'", false),
+        ("follower_status = 503, replica = '/missing'", false),
+    ] {
+        let keys = format!(
+            "check = {{ type = 'http', timeout = '30s' }}\nrole = {{ leader = '/primary', {role} }}"
+        );
+        let report = check_of(address, &keys).run().await;
+        assert_eq!(report.outcome.passed(), passes, "{role}");
+        assert!(!passes || report.role.unwrap().may_follow, "{role}");
+    }
+}
+
+#[tokio::test]
 async fn another_banner_than_the_leaders_says_that_a_server_does_not_lead() {
     let address =
         serve(|mut stream| async move { stream.write_all(b"passive").await.unwrap() }).await;

@@ -206,6 +206,36 @@ fn follower_status_does_not_make_a_short_error_look_like_a_new_election() {
 }
 
 #[test]
+fn without_raft_follower_status_only_selects_readers() {
+    for (seconds, next_writer) in [(3, None), (8, Some(1))] {
+        let mut test = start(|_| {});
+        expect(
+            &mut test,
+            &[
+                ([LEADS, NotLeader, NotLeader], 2, Some(1)),
+                ([Refused, LEADS, NotLeader], 2, Some(2)),
+            ],
+        );
+        let end = test.now + Duration::from_secs(seconds);
+        while test.now < end {
+            test.wait(INTERVAL);
+            test.check(2, LEADS);
+            test.check(3, NotLeader);
+            test.answer(1, FOLLOWS, |report| {
+                report.http_status = Some(503);
+                report.role.as_mut().unwrap().may_follow = true;
+            });
+        }
+        assert_eq!(test.targets(READ), [1]);
+        if next_writer.is_none() {
+            // It has only been starting.
+            expect(&mut test, &[([LEADS, LEADS, NotLeader], 20, Some(2))]);
+        }
+        expect(&mut test, &[([LEADS, Refused, NotLeader], 20, next_writer)]);
+    }
+}
+
+#[test]
 fn a_raft_leader_is_elected_again_although_all_followers_answer_with_an_error() {
     for status in [403, 500] {
         let mut test = start(|role| role.evidence = Evidence::Raft);
