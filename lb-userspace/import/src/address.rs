@@ -236,21 +236,25 @@ pub(super) fn remove_unusable_listeners(source: &mut SourceConfig) {
     let notes = &mut source.notes;
     let mut used_listeners = BTreeMap::new();
     source.services.retain(|service| {
-        let reason = match used_listeners.get(&service.listen) {
-            Some(pool) if *pool == service.pool => return false,
-            Some(pool) => format!(
-                "{} is already used by a service with the pool {pool}",
-                service.listen
-            ),
-            None => {
-                used_listeners.insert(service.listen, service.pool.clone());
-                return true;
-            }
+        let rules = (service.allow.clone(), service.deny.clone());
+        let Some((pool, used_rules)) = used_listeners.get(&service.listen) else {
+            used_listeners.insert(service.listen, (service.pool.clone(), rules));
+            return true;
         };
-        notes.warn(service.line, format!("service {}", service.name), reason);
+        let name = format!("service {}", service.name);
+        let reason = format!(
+            "{} is already used by a service with the pool {pool}",
+            service.listen
+        );
+        if rules != *used_rules && rules != Default::default() {
+            let reason = format!("{reason}, which has other access rules");
+            notes.warn_about_access(service.line, name, reason);
+        } else if *pool != service.pool {
+            notes.warn(service.line, name, reason);
+        }
         false
     });
-    let used_pools: BTreeSet<&String> = used_listeners.values().collect();
+    let used_pools: BTreeSet<&String> = used_listeners.values().map(|(pool, _)| pool).collect();
     source.pools.retain(|pool| {
         let is_used = used_pools.contains(&pool.name);
         // A pool without servers has already been reported as not imported.

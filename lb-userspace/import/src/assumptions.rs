@@ -2,7 +2,7 @@
 
 use lb_config::{CheckKind, Route};
 
-use super::model::{CheckRequest, Followers, Pool, Role, RoleQuery, Service};
+use super::model::{CheckRequest, Pool, Role, RoleQuery, Service};
 use super::systems;
 
 /// Returns the comments for a pool with these services. `has_system` is true if the pool is written
@@ -40,20 +40,6 @@ pub(super) fn describe(pool: &Pool, services: &[&Service], has_system: bool) -> 
              new connections. To use all of them, {test}, {}, and write `route = \"any\"`.",
             remove("role")
         ));
-    }
-    match pool.check.followers {
-        Some(Followers::Status(_)) => comments.push(
-            "Assumed: the servers elect their leader, as with Raft, so each other server that \
-             answers is a follower. If a replaced leader can restart and lead without an election, \
-             replace `follower_status` and `evidence` with `replica`, a path that only followers pass."
-                .to_owned(),
-        ),
-        Some(Followers::Page(_)) if pool.reads == Some(Route::Any) => comments.push(
-            "Assumed: a server that passes `replica`, and does not lead, is a follower. If a replaced \
-             leader passes it while it starts, write a path that only followers pass."
-                .to_owned(),
-        ),
-        _ => {}
     }
     let is_patroni = pool.check.assumes_patroni();
     if let Some(path) = leader_path.filter(|_| is_patroni && uses_leader) {

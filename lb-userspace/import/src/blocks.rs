@@ -43,7 +43,7 @@ impl Syntax {
         };
         let row = table.find(&line.words);
         line.lowercase_word(0).starts_with("include")
-            && row.is_some_and(|row| row.effect == Effect::ChangesBehavior)
+            && row.is_some_and(|row| row.effect == Effect::Invalid)
     }
 }
 

@@ -106,8 +106,8 @@ pub(super) fn describe_missing_protection(
 
 /// Returns a sentence about the limits of `--improve`, if the pool's system is unknown.
 pub(super) fn describe_unknown_system(pool: &Pool, services: &[&Service]) -> Option<String> {
-    let has_header = services.iter().any(|it| it.keys.forwarded_for.is_some());
-    (pool.check.system().is_none() && !has_header)
+    let has_mode_http = services.iter().any(|it| it.is_http());
+    (pool.check.system().is_none() && !has_mode_http)
         .then(|| "Its system is unknown, so `--improve` changes nothing.".to_owned())
 }
 

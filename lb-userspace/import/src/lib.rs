@@ -54,7 +54,7 @@ pub struct ImportOptions {
     /// The VIPs for listeners on the wildcard address. If there is none, the wildcard is kept.
     pub addresses: Vec<IpAddr>,
     /// Whether pools of a known system get its queue, timing, resets and discovery, as with `lb init`,
-    /// and whether `option forwardfor` selects the mode `http`.
+    /// and whether servers with `proto h2` select the mode `http`.
     pub improve: bool,
     /// The pools whose check only the leader passes.
     pub leader_checks: Vec<String>,
@@ -69,8 +69,8 @@ pub struct ImportOptions {
 pub struct ImportResult {
     /// The converted settings, as the text of an `lb.toml`.
     pub text: String,
-    /// The lines that must come before `text` in a file. If an access rule was dropped, they make the
-    /// file invalid; otherwise, there are none.
+    /// The lines that must come before `text` in a file. They make the file invalid unless all dropped
+    /// lines are known to be harmless; in that case, there are none.
     pub guard: String,
     /// The differences that clients or servers can notice, in the order of the file.
     pub warnings: Vec<Warning>,
@@ -365,7 +365,8 @@ fn write_guard(files: &Files, source: &SourceConfig) -> String {
         return String::new();
     }
     format!(
-        "# Without these rules, other clients can connect. Replace the rules, and remove the next line.\n\
+        "# Without these lines, more clients or requests may get in, encryption may be lost, or a header may\n\
+         # be forged. Read their comments below, replace what you need, and remove the next line.\n\
          {} = {}\n\n",
         Config::DROPPED_RULES_KEY,
         format_value(&places.join(", ").into())

@@ -115,7 +115,7 @@ impl Line {
         notes.warn_minor(self.number, self.summary(), reason);
     }
 
-    /// Like [`Self::warn`], for a line that decides which clients may connect.
+    /// Like [`Self::warn`], for a line whose loss may open something.
     pub(super) fn warn_about_access(&self, reason: impl Into<String>, notes: &mut Notes) {
         notes.add(self.number, self.summary(), reason.into(), Severity::Access);
     }
@@ -123,11 +123,9 @@ impl Line {
     /// Adds a note for a line that `lb` does not need or support, with the remark from `table`.
     pub(super) fn report_omitted(&self, table: &Table, notes: &mut Notes) {
         let (reason, severity) = match table.find(&self.words) {
-            Some(row) if row.effect != Effect::Converted => {
-                (row.remark.as_str(), row.severity(&self.words))
-            }
+            Some(row) if row.effect != Effect::Converted => (row.remark.as_str(), row.severity()),
             Some(_) => ("it has no effect here", Severity::Info),
-            None => ("`lb import` does not know this directive", Severity::Major),
+            None => ("`lb import` does not know this directive", Severity::Access),
         };
         notes.add(self.number, self.summary(), reason.to_owned(), severity);
     }

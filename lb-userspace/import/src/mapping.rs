@@ -13,8 +13,8 @@ pub(super) static DIRECTIVES: LazyLock<Directives> = LazyLock::new(|| {
     toml::from_str(include_str!("../directives.toml")).expect("directives.toml is valid")
 });
 
-/// Remark for process settings that have no row in the tables.
-pub(super) const OLD_PROCESS_ONLY: &str = "applies only to the old load balancer's process";
+/// Remark for an option that has no row in the tables.
+pub(super) const UNKNOWN_OPTION: &str = "`lb import` does not know this option";
 /// Remark for retries, if clients on the balancer's own host use the service.
 pub(super) const NO_LOCAL_RETRIES: &str = "no retries for clients on this host: they have to connect \
                                      again, and get another server after the next failed check";
@@ -32,6 +32,7 @@ pub(super) const OWN_NAME_SERVER: &str = "`lb` asks the name servers in the host
 #[derive(Debug, Deserialize)]
 pub(super) struct Directives {
     pub(super) haproxy_sections: Table,
+    pub(super) haproxy_global: Table,
     pub(super) haproxy_bind: Table,
     pub(super) haproxy_server: Table,
     pub(super) haproxy_checks: Table,
@@ -88,8 +89,13 @@ pub(super) enum Effect {
     Converted,
     /// It is dropped, without any effect on traffic.
     Ignored,
-    /// It is dropped, and clients or servers notice a difference.
+    /// It is dropped, and the same clients still reach suitable servers.
+    Minor,
+    /// It is dropped, and an operator has to decide. But its loss opens nothing.
     ChangesBehavior,
+    /// It is dropped, which can admit a client or a request, remove encryption, or let a header be
+    /// forged.
+    Invalid,
 }
 
 /// One or more directives with the same replacement.
@@ -105,23 +111,16 @@ pub(super) struct Row {
     /// True if the directives have no effect in HAProxy's `mode tcp`.
     #[serde(default)]
     pub(super) needs_http: bool,
-    /// The first words of the lines that the agent can run without.
-    #[serde(default)]
-    minor: Vec<String>,
-    /// The first words of the lines that keep clients out.
-    #[serde(default)]
-    access: Vec<String>,
 }
 
 impl Row {
-    /// Returns how much it matters that a line with these words is dropped.
-    pub(super) fn severity(&self, words: &[String]) -> Severity {
-        let matches = |directive: &String| match_length(directive, words).is_some();
+    /// Returns how much it matters that such a line is dropped.
+    pub(super) const fn severity(&self) -> Severity {
         match self.effect {
-            Effect::ChangesBehavior if self.access.iter().any(matches) => Severity::Access,
-            Effect::ChangesBehavior if self.minor.iter().any(matches) => Severity::Minor,
-            Effect::ChangesBehavior => Severity::Major,
             Effect::Converted | Effect::Ignored => Severity::Info,
+            Effect::Minor => Severity::Minor,
+            Effect::ChangesBehavior => Severity::Major,
+            Effect::Invalid => Severity::Access,
         }
     }
 }
@@ -137,13 +136,20 @@ impl Table {
         let matches = self.0.iter().filter_map(|row| {
             let directives = row.directives.iter();
             // Most directives already differ in their first letter.
-            let candidates = directives.filter(|directive| matches!(directive.as_bytes(), [start, ..] if *start == first || *start == b'*'));
+            let candidates = directives
+                .filter(|directive| matches!(directive.as_bytes(), [start, ..] if *start == first));
             let length = candidates.filter_map(|directive| match_length(directive, words));
             Some((length.max()?, row))
         });
         matches
             .max_by_key(|(length, _)| *length)
             .map(|(_, row)| row)
+    }
+
+    /// Returns true if the loss of a line that starts with `words` is known to open nothing.
+    pub(super) fn is_harmless(&self, words: &[String]) -> bool {
+        self.find(words)
+            .is_some_and(|row| !matches!(row.effect, Effect::Converted | Effect::Invalid))
     }
 }
 
@@ -203,7 +209,7 @@ mod tests {
         assert_eq!(find("option tcplog"), Some(Effect::Converted));
         assert_eq!(find("Option Redispatch"), Some(Effect::Converted));
         assert_eq!(find("description a"), Some(Effect::Ignored));
-        assert_eq!(find("http-request deny"), Some(Effect::ChangesBehavior));
+        assert_eq!(find("http-request deny"), Some(Effect::Invalid));
         assert_eq!(find("option xyzzy"), None);
         assert_eq!(find("xyzzy"), None);
     }
@@ -212,6 +218,7 @@ mod tests {
     fn no_directive_has_two_rows() {
         for table in [
             &DIRECTIVES.haproxy_sections,
+            &DIRECTIVES.haproxy_global,
             &DIRECTIVES.haproxy_bind,
             &DIRECTIVES.haproxy_server,
             &DIRECTIVES.haproxy_checks,

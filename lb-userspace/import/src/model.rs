@@ -180,11 +180,11 @@ pub(super) struct Check {
 
 /// How a healthy server answers if it does not lead.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Followers {
-    /// It passes this HTTP check.
-    Page(CheckKind),
-    /// It answers the request for the leader with such a status.
-    Status(Vec<StatusRange>),
+pub(super) struct Followers {
+    /// An HTTP check that it passes.
+    pub(super) page: Option<CheckKind>,
+    /// Its statuses at the request for the leader. Empty if only replicas pass `page`.
+    pub(super) statuses: Vec<StatusRange>,
 }
 
 impl Check {
@@ -445,9 +445,10 @@ pub(super) enum Severity {
     Info,
     /// They can notice it, but the same clients still reach suitable servers.
     Minor,
-    /// An operator has to decide.
+    /// An operator has to decide, but nothing is opened.
     Major,
-    /// An access rule is dropped, so the result must not run before an operator has decided.
+    /// The loss may admit a client or a request, remove encryption, or let a header be forged. So the
+    /// result must not run before an operator has decided.
     Access,
 }
 
@@ -491,6 +492,16 @@ impl Notes {
         reason: impl Into<String>,
     ) {
         self.add(line, directive.into(), reason.into(), Severity::Minor);
+    }
+
+    /// Like [`Self::warn`], for a difference that may open something.
+    pub(super) fn warn_about_access(
+        &mut self,
+        line: usize,
+        directive: impl Into<String>,
+        reason: impl Into<String>,
+    ) {
+        self.add(line, directive.into(), reason.into(), Severity::Access);
     }
 
     /// Removes the notes about these lines.

@@ -13,7 +13,7 @@ use super::files::Files;
 use super::limits::Size;
 use super::line::Line;
 use super::mapping::{
-    DIRECTIVES, Effect, NO_LOCAL_RETRIES, OLD_PROCESS_ONLY, OWN_NAME_SERVER, default_number,
+    DIRECTIVES, Effect, NO_LOCAL_RETRIES, OWN_NAME_SERVER, UNKNOWN_OPTION, default_number,
     default_time,
 };
 use super::model::{Host, Notes, Pool, Server, ServerAddress, Service, SourceConfig};
@@ -53,12 +53,12 @@ pub(super) fn read(
                 Some(_) => line.report_omitted(&DIRECTIVES.nginx, &mut source.notes),
                 None => match find_mistyped(&directive.name(), &["stream", "upstream", "server"]) {
                     Some(name) => {
-                        line.warn(
+                        line.warn_about_access(
                             format!("write `{name}`, and import again"),
                             &mut source.notes,
                         );
                     }
-                    None => line.info(OLD_PROCESS_ONLY, &mut source.notes),
+                    None => line.report_omitted(&DIRECTIVES.nginx, &mut source.notes),
                 },
             },
         }
@@ -282,7 +282,7 @@ impl Upstream {
                 }
                 // `lb` resolves host names periodically even without this option.
                 "resolve" => {}
-                _ => line.warn(format!("`lb` does not support `{word}`"), notes),
+                _ => line.warn_about_access(format!("`lb` does not support `{word}`"), notes),
             }
         }
         // nginx allows several servers with the same address, but `lb` does not. So merge them.
@@ -358,6 +358,8 @@ struct ServerBlock {
     source_address: Option<IpAddr>,
     /// The header of the PROXY protocol for the servers.
     send_proxy: Option<ProxyVersion>,
+    /// True if `set_real_ip_from` lets a header of the PROXY protocol replace the client's address.
+    has_real_ip: bool,
     /// The variables that `set` defines.
     variables: BTreeMap<String, String>,
 }
@@ -387,12 +389,16 @@ impl ServerBlock {
                     server.client_connections = server.client_connections.min(limit).or(limit);
                 }
                 "limit_conn" => {
-                    line.warn(
+                    line.warn_about_access(
                         "`lb` only limits the connections of a client address",
                         notes,
                     );
                 }
                 "limit_conn_zone" => {}
+                "set_real_ip_from" => {
+                    server.has_real_ip = true;
+                    line.report_omitted(&DIRECTIVES.nginx, notes);
+                }
                 "proxy_socket_keepalive" if line.lowercase_word(1) == "on" => {
                     server.keepalives = Some(line.clone())
                 }
@@ -511,8 +517,7 @@ impl ServerBlock {
                 if is_valid_option(line, option, &mut source.notes)
                     && !matches!(option.0, "ipv6only" | "proxy_protocol" | "so_keepalive")
                 {
-                    line.with_words(&["listen", word])
-                        .report_omitted(&DIRECTIVES.nginx, &mut source.notes);
+                    report_listen_option(&line.with_words(&["listen", word]), &mut source.notes);
                 }
             }
             let is_dual_stack = line.words.iter().any(|word| word == "ipv6only=off");
@@ -555,11 +560,28 @@ impl ServerBlock {
                 (service.allow, service.deny) = self.rules.to_allow_and_deny(address.is_ipv4());
                 if line.words.iter().any(|word| word == "proxy_protocol") {
                     service.expect_proxy_headers(line, &mut source.notes);
+                    let uses_address = self.send_proxy.is_some() || service.keys.source.is_some();
+                    if uses_address && !self.has_real_ip {
+                        let reason = "unlike nginx, `lb` uses the address in the header, which a client \
+                                      can forge. Restrict `accept_proxy` to the balancers in front";
+                        line.warn_about_access(reason, &mut source.notes);
+                    }
                 }
                 source.services.push(service);
             }
         }
         Ok(())
+    }
+}
+
+/// Reports a dropped option, which is the second word of `line`.
+fn report_listen_option(line: &Line, notes: &mut Notes) {
+    match DIRECTIVES.nginx.find(&line.words).map(|row| row.effect) {
+        // This is the row of `listen` itself.
+        Some(Effect::Converted) => {
+            line.warn_about_access(UNKNOWN_OPTION, notes);
+        }
+        _ => line.report_omitted(&DIRECTIVES.nginx, notes),
     }
 }
 
@@ -573,7 +595,7 @@ fn read_source_addresses(servers: &[ServerBlock], notes: &mut Notes) -> Vec<IpAd
     });
     if let Some(server) = differing_server {
         let reason = "all services use the same source addresses: those of all `proxy_bind`";
-        server.line.warn(reason, notes);
+        server.line.warn_about_access(reason, notes);
     }
     addresses.into_iter().collect()
 }

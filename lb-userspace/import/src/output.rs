@@ -51,8 +51,17 @@ pub(super) fn write(
     for pool in &source.pools {
         let services = services.remove(&*pool.name).unwrap_or_default();
         let improved = options.improve.then(|| gains::can_discover(pool, source));
-        let sections = Sections::shortest(pool, &services, improved);
+        let mut sections = Sections::shortest(pool, &services, improved);
         let has_system = sections.pool.contains_key("system");
+        for (service, keys) in services.iter().zip(&mut sections.services) {
+            // With a system, such a service would by default only admit private clients.
+            let has_rules = ["allow", "deny", "accept_proxy"]
+                .iter()
+                .any(|it| keys.contains_key(*it));
+            if has_system && !has_rules && service.listen.ip().is_unspecified() {
+                keys.insert("allow".to_owned(), "all".into());
+            }
+        }
         let comments = assumptions::describe(pool, &services, has_system);
         let losses = gains::describe(pool, &services, source).filter(|_| !options.improve);
         let unprotected = gains::describe_missing_protection(pool, &services, options.improve);

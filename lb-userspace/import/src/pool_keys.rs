@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lb_config::print::duration;
 use lb_config::toml_text::to_table;
-use lb_config::{CheckKind, Condition, Login, Pattern};
+use lb_config::{CheckKind, Condition, Login, Pattern, Tls};
 use serde::Serialize;
 use toml::{Table, Value, toml};
 
@@ -45,6 +45,9 @@ pub(super) fn pool_keys(pool: &Pool) -> Table {
     check.insert("headers".to_owned(), to_table(&pool.check.headers).into());
     check.extend(to_table(&pool.check.keys));
     check.extend(to_table(&pool.check.breaker));
+    if outlasts_rejections(&pool.check) {
+        check.extend(toml! { unchecked_timeout = "off" });
+    }
     if let Some(name) = &pool.sentinel {
         role.insert("sentinel".to_owned(), name.as_str().into());
     }
@@ -59,19 +62,27 @@ pub(super) fn pool_keys(pool: &Pool) -> Table {
     })
 }
 
-/// Returns the keys of `role` that make replicas of healthy followers.
+/// Returns true if the original keeps its leader in a case in which the checks of `lb` are rejected.
+/// A rejected login is no such case: it also fails the original's check.
+fn outlasts_rejections(check: &Check) -> bool {
+    let CheckRequest::Role { kind, .. } = &check.request else {
+        return false;
+    };
+    // Without `verifyhost`, HAProxy accepts a certificate for any name.
+    let compares_other_name = |tls: &Tls| tls.verify && tls.server_name.is_none();
+    *kind == RoleQuery::Mongo || check.keys.tls.as_ref().is_some_and(compares_other_name)
+}
+
+/// Returns the keys of `role` that give the reads to healthy followers.
 fn follower_keys(followers: &Followers) -> Table {
-    match followers {
-        Followers::Page(request) => {
-            Table::from_iter(page_test(request).map(|test| ("replica".to_owned(), test)))
-        }
-        Followers::Status(statuses) => {
-            let mut keys = to_table(&BTreeMap::from([("follower_status", statuses)]));
-            unwrap_single(&mut keys["follower_status"]);
-            keys.extend(toml! { evidence = "raft" });
-            keys
-        }
+    let mut keys = Table::new();
+    if !followers.statuses.is_empty() {
+        keys = to_table(&BTreeMap::from([("follower_status", &followers.statuses)]));
+        unwrap_single(&mut keys["follower_status"]);
     }
+    let test = followers.page.as_ref().and_then(page_test);
+    keys.extend(test.map(|test| ("replica".to_owned(), test)));
+    keys
 }
 
 /// Returns the keys for the request of a check, without those that have their default.

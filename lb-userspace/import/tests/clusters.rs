@@ -1,6 +1,6 @@
 //! Tests what the import concludes about a cluster, and that scripts for HAProxy keep their effect.
 
-use lb_config::{AdminState, Config, ConnectionAction, Evidence, Route};
+use lb_config::{AdminState, Config, ConnectionAction, Evidence, Route, UncheckedTimeout};
 use lb_import::{ImportOptions, ImportResult, InputFile, import};
 
 const SOCKET: &str = "global\n stats socket /run/a.sock level admin\n";
@@ -363,6 +363,43 @@ fn a_pool_of_redis_recognizes_the_second_address_of_a_server() {
             assert_eq!(query[0], first_query);
             assert!(query.contains(&"INFO server".to_owned()), "{query:?}");
             assert!(pool.identity.as_ref().unwrap().server.is_some());
+        }
+    }
+}
+
+#[test]
+fn a_wildcard_keeps_its_public_clients() {
+    let file = |rule: &str| patroni("primary", 5000, "") + rule;
+    let (_, open) = convert(&file(""), true);
+    assert!(open.text.contains("allow = \"all\""), "{}", open.text);
+    for text in [
+        file("tcp-request connection reject if { src 10.9.0.0/16 }"),
+        file("").replace(":5000", ":5000 accept-proxy"),
+        file("").replace(":5000", "10.0.0.9:5000"),
+        section("listen a\n bind :80"),
+    ] {
+        let (_, result) = convert(&text, true);
+        assert!(!result.text.contains("\"all\""), "{}", result.text);
+    }
+}
+
+#[test]
+fn rejected_checks_only_keep_the_leader_if_haproxy_would_go_on() {
+    let tls = "check-ssl verify required ca-file /ca.pem";
+    let redis = section(
+        "listen redis\n bind :6379\n option tcp-check\n tcp-check send AUTH\\ a\\r\\n
+        tcp-check expect string +OK\n tcp-check send info\\ replication\\r\\n
+        tcp-check expect string role:master",
+    );
+    for (text, goes_on) in [
+        (redis, false),
+        (patroni("primary", 1, tls), true),
+        (patroni("primary", 1, &format!("{tls} verifyhost db")), false),
+    ] {
+        for improve in [false, true] {
+            let (config, result) = convert(&text, improve);
+            let limit = config.pools.values().next().unwrap().check.unchecked_timeout;
+            assert_eq!(limit == UncheckedTimeout::Off, goes_on, "{}", result.text);
         }
     }
 }

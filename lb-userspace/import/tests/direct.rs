@@ -39,8 +39,7 @@ fn dockers_name_server_is_no_difference() {
 #[test]
 fn minor_differences_are_reported() {
     for line in [
-        "option forwardfor",
-        "http-request set-header X-Forwarded-Proto http",
+        "compression algo gzip",
         "stats uri /stats",
         "use_backend page if { path /stats }",
     ] {
@@ -84,7 +83,7 @@ fn a_file_without_a_service_is_rejected() {
 fn the_web_port_replaces_the_section_with_the_statistics() {
     let sections = "frontend metrics\nbind :9101\nhttp-request use-service prometheus-exporter
         listen stats\nbind :7000\nmode http\nstats uri /ha?stats\nstats auth \"admin:$SECRET\"
-        monitor-uri /ok";
+        monitor-uri /ok\noption forwardfor\nacl local src 127.0.0.1";
     let result = convert_frontend("", sections).unwrap();
     assert_eq!(result.web_address, "0.0.0.0:7000".parse().ok());
     assert_eq!(result.page.path.as_deref(), Some("/ha"));
@@ -109,6 +108,11 @@ fn statistics_stay_protected() {
         "http-request deny unless { src 10.0.0.0/8 }",
         "tcp-request connection reject unless { src 10.0.0.0/8 }",
         "bind :7001 ssl crt /site.pem",
+        "bind :7001 interface eth1",
+        "http-request return status 403 if { path /haproxy }",
+        "http-request redirect location /login unless { src 10.0.0.0/8 }",
+        "http-request use-service prometheus-exporter if { src 10.0.0.0/8 }",
+        "xyzzy on",
     ] {
         let section = format!("listen stats\nbind :7000\nstats enable\n{rule}");
         let result = convert_frontend("", &section).unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lb_config::{Algorithm, Config, ForwardedFor, Mode, Route, Service};
+use lb_config::{Algorithm, Config, Evidence, ForwardedFor, Mode, Route, Service};
 use lb_import::{ImportOptions, InputFile, import, import_directly};
 
 const SERVERS: &str = "server a 10.0.0.1:81 check port 91\n server b 10.0.0.2:81 check port 91";
@@ -102,7 +102,7 @@ fn each_spelling_selects_the_mode_and_names_the_methods_that_move() {
         ),
         (
             "use_backend read if METH_GET\n use_backend write if METH_PUT",
-            "POST, PATCH, DELETE, all rare methods, and backend read gets OPTIONS.",
+            "refuses OPTIONS, POST, PATCH, DELETE, all rare methods,",
         ),
     ] {
         let Imported {
@@ -202,6 +202,13 @@ fn the_check_of_the_readers_decides_which_followers_get_reads() {
         } = convert(&file(RULES, "", check));
         assert_eq!(service.reads, Some(route), "{text}");
         assert!(text.contains(key) && warnings.contains(warning), "{text}");
+        // Only a path for replicas shows that a server is no stale primary, and nothing shows elections.
+        let role = Config::parse(&text).unwrap().pools["write"]
+            .role
+            .clone()
+            .unwrap();
+        assert_eq!(role.has_follower_status(), route == Route::Any, "{text}");
+        assert_eq!(role.evidence, Evidence::Election);
         assert_eq!(warnings.is_empty(), warning.is_empty(), "{text}");
     }
 }
@@ -308,36 +315,127 @@ fn an_access_rule_of_the_readers_is_not_lost() {
     );
 }
 
-#[test]
-fn forwardfor_selects_the_mode_only_with_improve() {
-    let listen = |lines: &str| format!("listen kv\n bind *:80\n mode http\n {lines}\n {SERVERS}");
-    let text = listen("option forwardfor\n timeout server 5s");
-    let plain = convert(&text);
-    assert_eq!(plain.service.mode, Mode::Nat);
-    assert!(plain.warnings.contains("--improve"), "{}", plain.warnings);
-    let Imported {
-        service, warnings, ..
-    } = improve(&text);
-    assert_eq!(
-        (service.mode, service.forwarded_for, &*warnings),
-        (Mode::Http, ForwardedFor::Append, "")
-    );
-    assert_eq!(service.answer_timeout, Some(Duration::from_secs(5)));
+/// Returns a section in `mode http` with these lines.
+fn listen(lines: &str) -> String {
+    format!("listen kv\n bind *:80\n mode http\n {lines}\n {SERVERS}")
+}
 
-    let with_exception = improve(&listen("option forwardfor except 127.0.0.0/8"));
-    assert_eq!(with_exception.service.forwarded_for, ForwardedFor::Append);
-    assert!(with_exception.warnings.contains("exceptions"));
-    for text in [
-        listen(""),
-        listen("option forwardfor header X-Real-IP"),
-        listen("option forwardfor\n mode tcp"),
-        listen("option forwardfor\n default-server ssl verify none"),
+#[test]
+fn a_line_for_the_clients_address_selects_the_mode() {
+    use ForwardedFor::{Append, IfNone, Replace};
+    let option = "option forwardfor";
+    let excepted = "option forwardfor except 127.0.0.0/8";
+    let if_none = "option forwardfor if-none";
+    let set = "http-request set-header X-Forwarded-For %[src]";
+    let delete = "http-request del-header x-forwarded-for";
+    for (frontend, backend, rule, has_exception) in [
+        (option, "", Append, false),
+        (
+            "",
+            "option forwardfor header X-Forwarded-For",
+            Append,
+            false,
+        ),
+        (
+            "http-request add-header X-Forwarded-For %[src]",
+            "",
+            Append,
+            false,
+        ),
+        (excepted, option, Append, true),
+        (if_none, "", IfNone, false),
+        (if_none, option, Append, false),
+        (&format!("{option}\n {if_none}"), "", IfNone, false),
+        (set, "", Replace, false),
+        (excepted, set, Replace, false),
+        (delete, if_none, Replace, false),
     ] {
-        assert_eq!(improve(&text).service.mode, Mode::Nat, "{text}");
+        let Imported {
+            text,
+            warnings,
+            service,
+        } = convert(&format!(
+            "defaults\n mode http\nfrontend kv\n bind *:80\n default_backend kv\n {frontend}
+            backend kv\n {backend}\n {SERVERS}"
+        ));
+        assert_eq!(
+            (service.mode, service.forwarded_for, &*warnings),
+            (Mode::Http, rule, ""),
+            "{text}"
+        );
+        assert_eq!(
+            !service.forwarded_for_except.is_empty(),
+            has_exception,
+            "{text}"
+        );
     }
-    // This service has the mode anyway.
-    let split = convert(&file(RULES, "", "option forwardfor"));
-    assert_eq!(split.service.forwarded_for, ForwardedFor::Append);
+    for lines in [
+        "",
+        "option forwardfor header X-Real-IP",
+        "option forwardfor\n mode tcp",
+        "option forwardfor\n default-server ssl verify none",
+    ] {
+        assert_eq!(improve(&listen(lines)).service.mode, Mode::Nat, "{lines}");
+    }
+    // Reads and writes get the stricter rule.
+    let split = convert(&file(RULES, excepted, set)).service;
+    assert_eq!(
+        (split.forwarded_for, split.forwarded_for_except),
+        (Replace, Vec::new())
+    );
+}
+
+#[test]
+fn only_a_split_by_the_method_repeats_requests() {
+    assert_eq!(
+        convert(&file(RULES, "", "")).service.retries,
+        Service::RETRIES
+    );
+    for text in [
+        listen("option forwardfor\n retries 2"),
+        with_protocols("proto h2", "proto h2"),
+    ] {
+        let service = improve(&text).service;
+        assert_eq!(
+            (service.retries, service.queue_timeout),
+            (0, Service::HTTP_QUEUE_TIMEOUT)
+        );
+    }
+}
+
+#[test]
+fn the_longest_timeout_ends_idle_connections() {
+    for (lines, seconds) in [
+        ("timeout server 30s", 30),
+        ("timeout server 1s", 2),
+        ("timeout server 30s\n timeout tunnel 5s", 30),
+        ("timeout server 30s\n timeout tunnel 1h", 3600),
+        ("", 7 * 86_400),
+        ("timeout server 30s\n mode tcp", 2),
+    ] {
+        for option in ["", "option forwardfor"] {
+            let service =
+                convert(&listen(&format!("{option}\n timeout client 2s\n {lines}"))).service;
+            assert_eq!(service.idle_timeout.as_secs(), seconds, "{lines}");
+        }
+    }
+}
+
+#[test]
+fn a_cookie_becomes_a_hash_of_the_address() {
+    let cookie = "cookie ID insert";
+    for text in [
+        listen(cookie),
+        listen(&format!("{cookie}\n option forwardfor")),
+        file(RULES, "", cookie),
+    ] {
+        let imported = convert(&text);
+        assert_eq!(imported.service.algorithm, Algorithm::SourceHash, "{text}");
+        assert!(imported.warnings.contains("sets no cookie: `source-hash`"));
+        assert!(import_directly(inputs(&text), [].into()).is_ok());
+    }
+    let in_tcp = convert(&listen(&format!("{cookie}\n mode tcp")));
+    assert_eq!(in_tcp.service.algorithm, Algorithm::RoundRobin);
 }
 
 /// Returns a section with these options in its `bind` line, and for its servers.

@@ -615,6 +615,13 @@ fn haproxy_exceptions_from_client_limits_are_reported() {
 }
 
 #[test]
+fn haproxy_clients_get_the_lowest_of_their_limits() {
+    let rules = "tcp-request connection reject if { src_conn_cur ge 5 }\n\
+                 tcp-request content reject if { src_conn_cur ge 9 }";
+    expect_import(&frontend_and_backend(rules, ""), &["connections = 5"]);
+}
+
+#[test]
 fn haproxy_frontends_and_backends_can_share_a_name() {
     let lines = "stick-table type ip size 1k expire 5m\n stick on src\n\
                  listen other\n bind :81\n server x 10.0.0.1:81 track db/a";

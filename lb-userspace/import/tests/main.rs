@@ -2,6 +2,7 @@
 
 mod clusters;
 mod direct;
+mod dropped;
 mod http_mode;
 mod import;
 mod proxy_protocol;

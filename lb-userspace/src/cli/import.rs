@@ -28,7 +28,7 @@ pub(super) struct Arguments {
     address: Vec<IpAddr>,
     /// For a known system such as Patroni, do what `lb init` would, instead of what the file did:
     /// clients wait during a failover, checks are faster, and new members are found. Also convert
-    /// `option forwardfor` and servers with `proto h2`, which need the mode http
+    /// servers with `proto h2`, which need the mode http
     #[arg(long)]
     improve: bool,
     /// A pool or backend whose check only the leader passes, if the import does not recognize that.

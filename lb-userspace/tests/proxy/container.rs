@@ -148,9 +148,9 @@ fn the_image_accepts_the_commands_of_the_image_haproxy() {
     );
     assert!(agent.lb(&["-f", "lb.toml", "-c"]).contains("valid"));
     assert_eq!(agent.lb(&["sh", "-c", "echo text"]), "text\n");
-    write_haproxy_file(&agent, &[server], &web, "cookie ID insert");
+    write_haproxy_file(&agent, &[server], &web, "redirect scheme https");
     let error = agent.error(&["haproxy", "-c", "-f", "lb.toml"]);
-    assert!(error.starts_with("lb.toml:11: cookie"), "{error}");
+    assert!(error.starts_with("lb.toml:11: redirect"), "{error}");
     agent.is_in_image = false;
     assert!(agent.error(&["sh", "-c", "true"]).contains("unrecognized"));
 }

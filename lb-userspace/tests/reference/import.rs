@@ -6,8 +6,9 @@ use crate::markdown::{code, code_list, table};
 use crate::read;
 
 /// The tables of `directives.toml` with their headings.
-const TABLES: [(&str, &str); 6] = [
+const TABLES: [(&str, &str); 7] = [
     ("haproxy_sections", "HAProxy: sections"),
+    ("haproxy_global", "HAProxy: `global`"),
     ("haproxy_bind", "HAProxy: `bind`"),
     ("haproxy_server", "HAProxy: `server`"),
     ("haproxy_checks", "HAProxy: checks"),
@@ -22,10 +23,6 @@ struct Row {
     effect: String,
     #[serde(default, rename = "needs_http")]
     _needs_http: bool,
-    #[serde(default, rename = "minor")]
-    _minor: Vec<String>,
-    #[serde(default, rename = "access")]
-    _access: Vec<String>,
     replacement: Option<String>,
     #[serde(default)]
     remark: String,
@@ -54,7 +51,8 @@ impl Row {
     fn cells(self) -> [String; 3] {
         let (replacement, mark) = match self.effect.as_str() {
             "converted" => (self.replacement.as_deref().unwrap_or("supported"), ""),
-            "changes-behavior" => ("none", "**!** "),
+            "minor" | "changes-behavior" => ("none", "**!** "),
+            "invalid" => ("none", "**invalid**: "),
             _ => ("none", ""),
         };
         let notes = match self.remark.as_str() {

@@ -10,6 +10,7 @@ use super::proxy::{Proxy, StickTables};
 use crate::access_rules::{OrderedRules, enclosing};
 use crate::address::parse_prefix;
 use crate::line::Line;
+use crate::mapping::DIRECTIVES;
 use crate::model::{Notes, Service};
 
 /// Remark for a limit that does not apply to all clients.
@@ -66,20 +67,6 @@ pub(super) fn parse_condition(proxy: &Proxy, words: &[String]) -> Option<AclTest
         }
     }
     Some(AclTest::Source(prefixes, unless))
-}
-
-/// Returns true if a condition tests who the client is: by its address, certificate or password.
-pub(super) fn tests_client(proxy: &Proxy, condition: &[String]) -> bool {
-    let acls = condition.iter();
-    let acls = acls.filter_map(|word| proxy.acls.get(word.trim_start_matches('!')));
-    let fetches = acls.flatten().map(|line| line.word(2));
-    let anonymous = condition.windows(2).filter(|pair| pair[0].ends_with('{'));
-    let mut fetches = fetches.chain(anonymous.map(|pair| pair[1].as_str()));
-    fetches.any(|fetch| {
-        fetch.split(',').next() == Some("src")
-            || fetch.starts_with("ssl_c_")
-            || fetch.starts_with("http_auth")
-    })
 }
 
 /// Parses a single ACL: its name, or a test in braces.
@@ -221,23 +208,26 @@ pub(super) fn read_access(
     }
 }
 
-/// Reports if the section for the `reads` of a service admits other clients than `access`, which the
-/// service gets from its section for writes.
-pub(super) fn compare_reads(
+/// Reports if the `second` section of a service, for its reads or its fallback, admits other clients
+/// than `access`, which the service gets from the section `main`.
+pub(super) fn compare_second_section(
     stick_tables: &StickTables<'_>,
-    (frontend, reads): (&Proxy, &Proxy),
+    [frontend, main, second]: [&Proxy; 3],
     (access, service): (&Access, &Service),
     notes: &mut Notes,
 ) {
     let route = service.keys.reads.unwrap_or(service.route);
     let is_ipv4 = service.listen.is_ipv4();
-    if read_access(stick_tables, (frontend, reads), route, is_ipv4, notes) == *access {
+    if read_access(stick_tables, (frontend, second), route, is_ipv4, notes) == *access {
         return;
     }
-    let reason = "reads and writes have the same access rules: those of the section for writes";
-    match reads.connection_rules.first() {
+    let reason = format!(
+        "all sections of a service have the same access rules: those of {}",
+        main.name
+    );
+    match second.connection_rules.first() {
         Some(line) => line.warn_about_access(reason, notes),
-        None => notes.warn_minor(reads.line, format!("section {}", reads.name), reason),
+        None => notes.warn_minor(second.line, format!("section {}", second.name), reason),
     }
 }
 
@@ -339,7 +329,8 @@ impl<'a> RuleReader<'a> {
                 }
                 ("reject", Some(AclTest::ConnectionsAbove(count))) => {
                     let allowed = count + u32::from(self.tracking.is_none());
-                    self.source.connections = Some(allowed.max(1));
+                    let earlier = self.source.connections.unwrap_or(u32::MAX);
+                    self.source.connections = Some(allowed.max(1).min(earlier));
                 }
                 ("reject", Some(AclTest::RateAbove(count))) => {
                     self.limit_rate(proxy, line, count, notes);
@@ -347,9 +338,11 @@ impl<'a> RuleReader<'a> {
                 (action, _) => {
                     let reason = "the rule is left out. `lb` can only check the client's address, and \
                                   limit its connections: see `allow`, `deny` and `source`";
-                    match action {
-                        "accept" | "reject" => line.warn_about_access(reason, notes),
-                        _ => line.warn(reason, notes),
+                    // `tcp-request` shares its harmless actions with `http-request`.
+                    let words = ["http-request", action].map(str::to_owned);
+                    match DIRECTIVES.haproxy_sections.is_harmless(&words) {
+                        true => line.warn(reason, notes),
+                        false => line.warn_about_access(reason, notes),
                     }
                 }
             }
@@ -378,7 +371,10 @@ impl<'a> RuleReader<'a> {
             }
             None => "not imported: `source.rate` must be at least one connection per second",
         };
-        line.warn(reason, notes);
+        match self.source.rate {
+            Some(_) => line.warn(reason, notes),
+            None => line.warn_about_access(reason, notes),
+        }
     }
 }
 

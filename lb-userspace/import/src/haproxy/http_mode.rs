@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use lb_config::{CheckKind, ForwardedFor, Mode, Route, StatusRange};
 
+use super::forwarded_for::{self, HeaderRule};
 use super::proxy::Proxy;
 use super::versions;
 use crate::leader_checks::can_show_role;
 use crate::line::Line;
-use crate::mapping::DIRECTIVES;
 use crate::model::{CheckRequest, Followers, Notes, Pool, RoleQuery, Server, Service};
 
 /// A check without a request accepts a server whatever it would answer.
@@ -60,7 +60,18 @@ pub(super) fn add_reads(pool: &mut Pool, reads: &Pool, notes: &mut Notes) {
     let is_same_check = has_same_endpoints && pool.check.request == reads.check.request;
     match find_leader_path(pool).filter(|_| reads.route() != Route::Leader) {
         Some(leader_path) => {
-            let test = find_follower_test(reads, leader_path).filter(|_| has_same_endpoints);
+            let is_elected = matches!(
+                pool.check.request,
+                CheckRequest::Role {
+                    kind: RoleQuery::Leader {
+                        is_elected: true,
+                        ..
+                    },
+                    ..
+                }
+            );
+            let test =
+                find_follower_test(reads, leader_path, is_elected).filter(|_| has_same_endpoints);
             if test.is_none() && reads.check.request != CheckRequest::CONNECT {
                 report(format!(
                     "its check is not run, so reads also reach followers that only fail this check. \
@@ -68,7 +79,10 @@ pub(super) fn add_reads(pool: &mut Pool, reads: &Pool, notes: &mut Notes) {
                     pool.name
                 ));
             }
-            pool.check.followers = test.or(Some(Followers::Status(vec![ANY_STATUS])));
+            pool.check.followers = test.or(Some(Followers {
+                page: None,
+                statuses: vec![ANY_STATUS],
+            }));
             pool.reads = Some(reads.route());
         }
         None if is_same_check => {}
@@ -101,6 +115,10 @@ pub(super) fn add_reads(pool: &mut Pool, reads: &Pool, notes: &mut Notes) {
             pool.name
         ));
     }
+    if pool.send_proxy.is_none() && reads.send_proxy.is_some() {
+        let reason = "its servers get no header of the PROXY protocol, so a client can forge one";
+        notes.warn_about_access(reads.line, format!("section {}", reads.name), reason);
+    }
 }
 
 fn check_port(pool: &Pool, server: &Server) -> u16 {
@@ -124,9 +142,12 @@ fn find_leader_path(pool: &Pool) -> Option<&str> {
 }
 
 /// Returns the check of `reads` as a test for followers, if `role` can express it.
-fn find_follower_test(reads: &Pool, leader_path: &str) -> Option<Followers> {
+fn find_follower_test(reads: &Pool, leader_path: &str, is_elected: bool) -> Option<Followers> {
     if let Some(path) = reads.replica_path() {
-        return Some(Followers::Page(CheckKind::http_get(Some(path.to_owned()))));
+        return Some(Followers {
+            page: Some(CheckKind::http_get(Some(path.to_owned()))),
+            statuses: Vec::new(),
+        });
     }
     let CheckRequest::Health(
         health @ CheckKind::Http {
@@ -140,35 +161,16 @@ fn find_follower_test(reads: &Pool, leader_path: &str) -> Option<Followers> {
         return None;
     };
     match path == leader_path && expect_body.is_none() {
-        true => Some(Followers::Status(expect_status.clone())),
-        false => can_show_role(health).then(|| Followers::Page(health.clone())),
-    }
-}
-
-/// Returns true if one of the sections has an `option forwardfor` that `forwarded_for` can replace.
-fn needs_forwarded_for(sections: &[&Proxy]) -> bool {
-    let mut lines = sections.iter().flat_map(|section| &section.forwarded_for);
-    lines.any(has_usual_header)
-}
-
-fn has_usual_header(line: &Line) -> bool {
-    let header = line.word_after("header");
-    header.is_none_or(|name| name.eq_ignore_ascii_case("x-forwarded-for"))
-}
-
-/// Converts each `option forwardfor` of the sections, or reports it. The mode must already be set.
-fn set_forwarded_for(sections: &[&Proxy], service: &mut Service, notes: &mut Notes) {
-    for line in sections.iter().flat_map(|section| &section.forwarded_for) {
-        if !service.is_http() || !has_usual_header(line) {
-            line.report_omitted(&DIRECTIVES.haproxy_sections, notes);
-            continue;
-        }
-        service.keys.forwarded_for = Some(ForwardedFor::Append);
-        let mut words = line.words.iter();
-        if words.any(|word| word == "except" || word == "if-none") {
-            let reason = "`lb` appends the client's address to each request, without exceptions";
-            line.warn_minor(reason, notes);
-        }
+        true => Some(Followers {
+            page: None,
+            statuses: expect_status.clone(),
+        }),
+        // A replaced leader may pass this page while it starts, so it must only select readers.
+        false => can_show_role(health).then(|| Followers {
+            page: Some(health.clone()),
+            // With elections, no server starts as the leader.
+            statuses: Vec::from_iter((!is_elected).then_some(ANY_STATUS)),
+        }),
     }
 }
 
@@ -194,13 +196,23 @@ pub(super) fn set_mode(
     let http_mode = (frontend.http_mode.as_ref()).or(backends[0].http_mode.as_ref());
     let is_possible = is_plain_http(bind, backends) && !checks_database(pool);
     let has_streams = is_possible && versions::use_http2(backends);
-    let gains_header = is_possible && needs_forwarded_for(&all);
+    let header = HeaderRule::of_service(frontend, backends).filter(|_| is_possible);
     versions::report(bind, backends, pool, notes);
-    if choice.has_reads || choice.improves && (gains_header || has_streams) {
+    if choice.has_reads || header.is_some() || choice.improves && has_streams {
         select(frontend, backends, service, notes);
         service.keys.reads = pool.reads;
-        let reason = "mode = \"http\", which selects a server for each request. Unlike HAProxy, it \
-                      repeats failed reads, and writes that a follower has refused";
+        if let Some(header) = header {
+            header.apply(service);
+        }
+        let reason = if choice.has_reads {
+            "mode = \"http\", which selects a server for each request. Unlike HAProxy, it repeats \
+             failed reads, and writes that a follower has refused"
+        } else {
+            // Nothing in the file says that a GET changes no data.
+            service.keys.retries = Some(0);
+            "mode = \"http\", which selects a server for each request, and does not use the kernel \
+             path. As in HAProxy, a request that was sent is not repeated"
+        };
         notes.info(service.line, "forwarding", reason);
     } else {
         if let Some(mode) = http_mode {
@@ -214,7 +226,7 @@ pub(super) fn set_mode(
         }
         service.keys.idle_timeout = Some(frontend.idle_timeout(backends[0], notes));
     }
-    set_forwarded_for(&all, service, notes);
+    forwarded_for::report_dropped(&all, service, notes);
 }
 
 /// Sets the mode and its timeouts, for a service with these `backends`.

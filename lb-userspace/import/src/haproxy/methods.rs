@@ -22,6 +22,8 @@ pub(super) struct Split<'a> {
     other_writes: Vec<String>,
     /// The reads of `lb` that HAProxy does not send to `reads`.
     other_reads: Vec<String>,
+    /// The methods that HAProxy refuses, because they have no section.
+    pub(super) refused: Vec<String>,
 }
 
 impl<'a> Split<'a> {
@@ -58,6 +60,10 @@ impl<'a> Split<'a> {
             let missing = methods.iter().filter(|it| select(it) != Some(section));
             missing.map(|&method| method.to_owned()).collect()
         };
+        let refused = READS
+            .iter()
+            .chain(&all_writes)
+            .filter(|it| select(it).is_none());
         sections
             .all(|it| it == reads || it == writes)
             .then(|| Self {
@@ -65,6 +71,7 @@ impl<'a> Split<'a> {
                 reads,
                 other_writes: missing_in(writes, &all_writes),
                 other_reads: missing_in(reads, &READS),
+                refused: refused.map(|&method| method.to_owned()).collect(),
             })
     }
 

@@ -4,7 +4,9 @@ mod access;
 mod address_files;
 mod check;
 mod conditional_blocks;
+mod conditions;
 mod databases;
+mod forwarded_for;
 mod http_mode;
 mod log;
 mod methods;
@@ -33,7 +35,7 @@ use services::Builder;
 pub use sockets::StatisticsSource;
 
 use super::line::Line;
-use super::mapping::{DIRECTIVES, Effect, OLD_PROCESS_ONLY, OWN_NAME_SERVER};
+use super::mapping::{DIRECTIVES, Effect, OWN_NAME_SERVER};
 use super::model::{Host, Notes, SourceConfig};
 use super::names::Names;
 use super::values::{VALUES, find_mistyped};
@@ -96,6 +98,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
                     .budget
                     .charge(proxy::server_defaults_size(section), section.line)?;
                 let mut proxy = Proxy::read(section, &base_directories, &mut source.notes);
+                proxy.report_server_rules(&mut source.budget, &mut source.notes)?;
                 proxy.has_leader_check = options.leader_checks.contains(&proxy.name);
                 proxies.push(proxy);
             }
@@ -112,6 +115,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
         statistics_backends: sections
             .iter()
             .filter(|section| statistics_sections.contains(&section.line))
+            .filter(|section| statistics::has_page(section))
             .map(|section| section.name.as_str())
             .collect(),
         options,
@@ -141,7 +145,7 @@ fn read_source_addresses(proxies: &[Proxy], notes: &mut Notes) -> Vec<IpAddr> {
     let differs = |proxy: &&Proxy| addresses.iter().any(|used| proxy.source != Some(*used));
     if let Some(proxy) = backends.clone().find(differs) {
         let reason = "all services use the same source addresses: those of all `source` lines";
-        notes.warn(proxy.line, format!("section {}", proxy.name), reason);
+        notes.warn_about_access(proxy.line, format!("section {}", proxy.name), reason);
     } else if let Some(proxy) = backends.find(|proxy| proxy.source.is_some()) {
         let reason = "the checks and the proxy use the host's own address instead of `source`: allow both \
                       on the servers";
@@ -174,13 +178,14 @@ fn read_global(section: &Section, logs: &mut Vec<Line>, source: &mut SourceConfi
             (_, Some(Effect::Converted)) => {
                 let reason = "not valid in `global`: move it to a `defaults` or `listen` section, \
                               and import again";
-                line.warn(reason, notes);
+                line.warn_about_access(reason, notes);
             }
             (_, Some(_)) => line.report_omitted(&DIRECTIVES.haproxy_sections, notes),
-            // HAProxy has hundreds of keywords for its process, so others are not unknown.
             (_, None) => match find_mistyped(&keyword, &["maxconn", "defaults"]) {
-                Some(keyword) => line.warn(format!("write `{keyword}`, and import again"), notes),
-                None => line.info(OLD_PROCESS_ONLY, notes),
+                Some(keyword) => {
+                    line.warn_about_access(format!("write `{keyword}`, and import again"), notes)
+                }
+                None => line.report_omitted(&DIRECTIVES.haproxy_global, notes),
             },
         }
     }

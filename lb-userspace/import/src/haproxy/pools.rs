@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use lb_config::{
-    AgentCheck, Check as CheckDefaults, CheckKeys, CheckKind, Observe, Route, ServerCheck,
+    AgentCheck, Check as CheckDefaults, CheckKeys, CheckKind, Observe, Route, ServerCheck, Tls,
 };
 
 use super::check::ServerPorts;
@@ -128,7 +128,11 @@ fn set_send_proxy(
         has_check_port |= check_port.is_some_and(|port| port != address.port);
         if settings(server) != settings(first) {
             let reason = "`send-proxy` and `check-send-proxy` are those of the first server";
-            notes.warn(server.line, server.summary.clone(), reason);
+            // A server that expects the header would take it from the client.
+            match version.is_none() && server.options.send_proxy.is_some() {
+                true => notes.warn_about_access(server.line, server.summary.clone(), reason),
+                false => notes.warn(server.line, server.summary.clone(), reason),
+            }
         }
     }
     pool.send_proxy = version;
@@ -337,6 +341,13 @@ fn set_check_tls(
 ) {
     let tls = |server: &Server| server.options.check_tls(is_required);
     pool.check.keys.tls = usable_servers.first().and_then(|(server, _)| tls(server));
+    let protection = |tls: Option<&Tls>| tls.map(|tls| tls.verify);
+    for (server, _) in usable_servers {
+        if protection(tls(server).as_ref()) > protection(pool.check.keys.tls.as_ref()) {
+            let reason = "its check loses TLS or `verify`, which the pool's first server lacks";
+            notes.warn_about_access(server.line, server.summary.clone(), reason);
+        }
+    }
     let Some(pool_tls) = &mut pool.check.keys.tls else {
         return;
     };

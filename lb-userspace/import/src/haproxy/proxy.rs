@@ -5,17 +5,19 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::check::CheckLines;
+use super::conditions::{Subject, find_subject};
+use super::forwarded_for::HeaderRule;
 use super::probes::answers_probes;
 use super::sections::{Kind, Section};
 use super::server::{BaseDirectories, Port, Server, ServerOptions};
 use super::time::parse_time;
-use crate::RunningBackend;
 use crate::address::AddressSpec;
-use crate::limits::Size;
+use crate::limits::{Budget, Size};
 use crate::line::Line;
 use crate::mapping::DIRECTIVES;
 use crate::model::Notes;
 use crate::values::{VALUES, invalid_value};
+use crate::{ImportError, RunningBackend};
 
 /// A `frontend`, `backend` or `listen` section.
 #[derive(Debug, Default)]
@@ -26,8 +28,12 @@ pub(super) struct Proxy {
     pub(super) disabled: bool,
     /// The line `mode http`.
     pub(super) http_mode: Option<Line>,
-    /// `option forwardfor` lines.
-    pub(super) forwarded_for: Vec<Line>,
+    /// The last line `option forwardfor`.
+    pub(super) forwardfor_option: Option<Line>,
+    /// The `http-request` lines that `forwarded_for` can replace.
+    pub(super) forwarded_for_rules: Vec<Line>,
+    /// The line `cookie`.
+    pub(super) cookie: Option<Line>,
     pub(super) binds: Vec<Line>,
     pub(super) servers: Vec<Server>,
     pub(super) has_template: bool,
@@ -114,9 +120,10 @@ impl Proxy {
             .rfind(|line| line.lowercase_word(0) == "mode");
         let is_http = mode.is_some_and(|line| line.lowercase_word(1) == "http");
         proxy.http_mode = mode.filter(|_| is_http).cloned();
+        let is_tcp = mode.is_none_or(|line| line.lowercase_word(1) == "tcp");
         let is_ignored = |line: &&Line| {
             let row = DIRECTIVES.haproxy_sections.find(&line.words);
-            !is_http && row.is_some_and(|row| row.needs_http)
+            is_tcp && row.is_some_and(|row| row.needs_http)
         };
         let mut defaults = ServerOptions::new(files);
         for line in section.lines.iter().filter(|line| !is_ignored(line)) {
@@ -124,6 +131,36 @@ impl Proxy {
         }
         proxy.size_per_port = proxy.measure_size_per_port();
         proxy
+    }
+
+    /// Reports the `use-server` lines.
+    pub(super) fn report_server_rules(
+        &self,
+        budget: &mut Budget,
+        notes: &mut Notes,
+    ) -> Result<(), ImportError> {
+        let reason = "the rule is ignored, so clients reach any server that passes the pool's check, \
+                      even if the rule or the votes of Sentinels select another server";
+        for line in &self.server_rules {
+            // An ACL can have many lines, and each rule can use it.
+            let acls = line
+                .words
+                .iter()
+                .filter_map(|word| self.acls.get(word.trim_start_matches('!')));
+            budget.charge(Size::words(acls.map(Vec::len).sum()), line.number)?;
+            match find_subject(&self.acls, line.words_from(2)) {
+                Subject::Servers => line.warn(reason, notes),
+                _ => line.warn_about_access(reason, notes),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the lines that put the client's address into a header.
+    pub(super) fn forwarded_for_lines(&self) -> impl Iterator<Item = &Line> + Clone {
+        self.forwardfor_option
+            .iter()
+            .chain(&self.forwarded_for_rules)
     }
 
     /// Returns what `lb try` needs to read the statistics of this section.
@@ -153,7 +190,7 @@ impl Proxy {
         let acls = acls.map(|(name, lines)| (name.as_str(), lines.iter().map(Size::of).sum()));
         let acls: BTreeMap<&str, Size> = acls.collect();
         let rules = self.use_backend_lines.iter().chain(&self.connection_rules);
-        let rules = rules.chain(&self.forwarded_for);
+        let rules = rules.chain(self.forwarded_for_lines());
         let words = rules.clone().flat_map(|line| &line.words);
         let used_acls = words.filter_map(|word| acls.get(word.trim_start_matches('!')).copied());
         let rules: Size = rules.map(Size::of).chain(used_acls).sum();
@@ -165,9 +202,6 @@ impl Proxy {
             return;
         }
         let (first, second) = (line.lowercase_word(0), line.lowercase_word(1));
-        if first == "use-server" {
-            self.server_rules.push(line.clone());
-        }
         match (first.as_str(), second.as_str()) {
             ("bind", _) => self.binds.push(line.clone()),
             ("server", _) => self.servers.extend(Server::read(line, defaults, notes)),
@@ -179,6 +213,7 @@ impl Proxy {
             ("default-server", _) => defaults.add_words(line, 1, notes),
             ("default_backend", _) => self.default_backend = Some(line.word(1).to_owned()),
             ("use_backend", _) => self.use_backend_lines.push(line.clone()),
+            ("use-server", _) => self.server_rules.push(line.clone()),
             ("acl", _) => {
                 let name = line.word(1).to_owned();
                 self.acls.entry(name).or_default().push(line.clone());
@@ -190,7 +225,11 @@ impl Proxy {
             ("mode", _) => {}
             ("balance", _) => self.balance = Some(line.clone()),
             ("option", "allbackups") => self.all_backups = true,
-            ("option", "forwardfor") => self.forwarded_for.push(line.clone()),
+            ("option", "forwardfor") => self.forwardfor_option = Some(line.clone()),
+            ("http-request", _) if HeaderRule::parse(line).is_some() => {
+                self.forwarded_for_rules.push(line.clone());
+            }
+            ("cookie", _) => self.cookie = Some(line.clone()),
             ("option", "clitcpka") => self.client_keepalives = Some(line.clone()),
             ("option", "srvtcpka") => self.server_keepalives = Some(line.clone()),
             ("option", "tcpka") => {
@@ -228,7 +267,8 @@ impl Proxy {
                 if DIRECTIVES
                     .haproxy_sections
                     .find(line.words_from(1))
-                    .is_none() =>
+                    .is_none()
+                    && DIRECTIVES.haproxy_checks.find(line.words_from(1)).is_none() =>
             {
                 line.report_omitted(&DIRECTIVES.haproxy_sections, notes);
             }
@@ -255,7 +295,7 @@ impl Proxy {
                 }
                 _ => continue,
             };
-            line.warn(reason, notes);
+            line.warn_about_access(reason, notes);
         }
     }
 
@@ -286,16 +326,20 @@ impl Proxy {
     }
 
     /// Returns the idle timeout of connections: `timeout tunnel`, or else the shorter one of
-    /// `timeout client` and `timeout server`. If no timeout is set, or all are 0, connections get
-    /// the longest timeout that `lb` supports.
+    /// `timeout client` and `timeout server`. In `mode http`, it is the longest of the three. Without a
+    /// limit, connections get the longest timeout that `lb` supports.
     pub(super) fn idle_timeout(&self, backend: &Self, notes: &mut Notes) -> Duration {
         const LONGEST: Duration = Duration::from_hours(168);
         let nonzero = |time: Option<Duration>| time.filter(|time| !time.is_zero());
         let [client, tunnel] = [self.client_timeout, self.tunnel_timeout].map(nonzero);
         let [server, backend_tunnel] =
             [backend.server_timeout, backend.tunnel_timeout].map(nonzero);
-        let shorter_timeout = client.into_iter().chain(server).min();
-        let idle = backend_tunnel.or(tunnel).or(shorter_timeout);
+        let tunnel = backend_tunnel.or(tunnel);
+        let idle = match self.http_mode.is_some() || backend.http_mode.is_some() {
+            // HAProxy only applies the timeout of the side that it waits for, as in a long poll.
+            true => client.and(server).and(client.max(server).max(tunnel)),
+            false => tunnel.or(client.into_iter().chain(server).min()),
+        };
         let used = idle.map_or(LONGEST, |idle| idle.clamp(Duration::from_secs(1), LONGEST));
         if idle.is_some_and(|idle| idle != used) {
             let timeout = humantime::format_duration(used);

@@ -8,6 +8,7 @@ use super::quoting;
 use crate::ImportError;
 use crate::limits::{Budget, DEPTH_MAX, EXPANDED_MAX, Limit, Size};
 use crate::line::Line;
+use crate::mapping::DIRECTIVES;
 use crate::model::Notes;
 
 /// A section and its lines.
@@ -43,7 +44,7 @@ impl Kind {
             "listen" => Self::Listen,
             "peers" | "resolvers" | "userlist" | "mailers" | "program" | "ring" | "cache"
             | "http-errors" | "log-forward" | "log-profile" | "fcgi-app" | "crt-store"
-            | "traces" | "acme" => Self::Other,
+            | "traces" | "acme" | "healthcheck" | "http-hardening" => Self::Other,
             _ => return None,
         })
     }
@@ -61,7 +62,8 @@ pub(super) fn read(
     notes: &mut Notes,
     budget: &mut Budget,
 ) -> Result<Vec<Section>, ImportError> {
-    apply_defaults(split_sections(text, environment, notes, budget)?, budget)
+    let sections = split_sections(text, environment, notes, budget)?;
+    apply_defaults(sections, notes, budget)
 }
 
 fn split_sections(
@@ -95,7 +97,7 @@ fn split_sections(
             if blocks.process_line(trimmed, &variable) {
                 let assumption =
                     "`lb import` cannot evaluate this condition and assumes that it is true";
-                unparsed_line(number, line, budget)?.warn(assumption, notes);
+                unparsed_line(number, line, budget)?.warn_about_access(assumption, notes);
             }
             check_replaced(number)?;
             Limit::Depth("conditions").check(blocks.depth() > DEPTH_MAX, number)?;
@@ -110,7 +112,11 @@ fn split_sections(
             Ok(words) if words.is_empty() => continue,
             Ok(words) => words,
             Err(reason) => {
-                unparsed_line(number, line, budget)?.warn(reason, notes);
+                let line = unparsed_line(number, line, budget)?;
+                match is_harmless_to_skip(&line) {
+                    true => line.warn(reason, notes),
+                    false => line.warn_about_access(reason, notes),
+                }
                 continue;
             }
         };
@@ -138,10 +144,25 @@ fn split_sections(
         }
         match sections.last_mut() {
             Some(section) => section.lines.push(line),
-            None => notes.warn(number, line.summary(), "it is not in a section"),
+            None => line.warn_about_access("it is not in a section", notes),
         }
     }
     Ok(sections)
+}
+
+/// Returns true if the loss of a line with these first words opens nothing, whatever follows them.
+fn is_harmless_to_skip(line: &Line) -> bool {
+    let keywords = [
+        "bind",
+        "server",
+        "server-template",
+        "timeout",
+        "http-check",
+        "tcp-check",
+    ];
+    keywords.contains(&&*line.lowercase_word(0))
+        || DIRECTIVES.haproxy_sections.is_harmless(&line.words)
+        || DIRECTIVES.haproxy_global.is_harmless(&line.words)
 }
 
 /// Returns a line for a message, split at its spaces without regard to quotes.
@@ -157,6 +178,7 @@ fn unparsed_line(number: usize, text: &str, budget: &mut Budget) -> Result<Line,
 
 fn apply_defaults(
     sections: Vec<Section>,
+    notes: &mut Notes,
     budget: &mut Budget,
 ) -> Result<Vec<Section>, ImportError> {
     // The positions of `defaults` sections in `resolved_sections`.
@@ -179,6 +201,10 @@ fn apply_defaults(
             None if section.kind.is_proxy() => last_defaults,
             None => None,
         };
+        if let (Some(name), None) = (parent_name, parent) {
+            let reason = "there is no such section `defaults`: give its file to `lb import`, too";
+            notes.warn_about_access(section.line, format!("from {name}"), reason);
+        }
         if let Some(parent) = parent.map(|index| &resolved_sections[index]) {
             budget.charge(parent.lines.iter().map(Size::of).sum(), section.line)?;
             let inherited = parent.lines.iter().cloned().map(|line| Line {

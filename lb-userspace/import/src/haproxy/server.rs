@@ -10,7 +10,7 @@ use super::sections::{Kind, Section};
 use super::time::parse_time;
 use crate::address::{AddressSpec, is_local_socket};
 use crate::line::Line;
-use crate::mapping::{DIRECTIVES, Effect};
+use crate::mapping::{DIRECTIVES, Effect, UNKNOWN_OPTION};
 use crate::model::{Host, Notes};
 use crate::values::{VALUES, find_mistyped, invalid_value};
 
@@ -105,7 +105,7 @@ pub(super) struct Server {
 }
 
 /// The port of a server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Port {
     Fixed(u16),
     /// The port that the client connected to, plus this offset.
@@ -264,6 +264,12 @@ fn is_flag(key: &str) -> bool {
         "check-via-socks4",
         "strict-maxconn",
         "check-reuse-pool",
+        "check-sni-auto",
+        "sni-auto",
+        "ssl-reuse",
+        "tls-tickets",
+        "renegotiate",
+        "pha",
     ];
     prefixes.iter().any(|start| key.starts_with(start)) || flags.contains(&key)
 }
@@ -282,15 +288,8 @@ fn report_option(line: &Line, key: &str, notes: &mut Notes) {
         Some(row) if row.effect == Effect::Converted => {
             notes.warn(line.number, directive, "its value is not valid");
         }
-        Some(row) => {
-            let severity = row.severity(&[key.to_owned()]);
-            notes.add(line.number, directive, row.remark.clone(), severity);
-        }
-        None => notes.warn(
-            line.number,
-            directive,
-            "`lb import` does not know this option",
-        ),
+        Some(row) => notes.add(line.number, directive, row.remark.clone(), row.severity()),
+        None => notes.warn_about_access(line.number, directive, UNKNOWN_OPTION),
     }
 }
 

@@ -8,6 +8,8 @@ use std::time::Duration;
 use lb_config::{Algorithm, RejectAction, Route, SourceLimits};
 
 use super::access::{self, AclTest};
+use super::conditions::{Subject, find_subject};
+use super::forwarded_for::HeaderRule;
 use super::methods::Split;
 use super::proxy::{Proxy, StickTables, Stickiness};
 use super::sections::Kind;
@@ -17,8 +19,8 @@ use super::{http_mode, pools, probes, queue, resets};
 use crate::address::{self, AddressSpec};
 use crate::limits::{Limit, Size, TARGETS_MAX};
 use crate::line::Line;
-use crate::mapping::{DIRECTIVES, Effect, NO_AFFINITY, NO_LOCAL_RETRIES};
-use crate::model::{Notes, Pool, Service, SourceConfig};
+use crate::mapping::{DIRECTIVES, Effect, NO_AFFINITY, NO_LOCAL_RETRIES, UNKNOWN_OPTION};
+use crate::model::{Notes, Pool, Service, Severity, SourceConfig};
 use crate::names::Names;
 use crate::proxy_mode::is_balanced_in_connect;
 use crate::values::{VALUES, invalid_value};
@@ -47,7 +49,7 @@ pub(super) struct Builder<'a> {
     /// The result of [`index_backends`].
     pub(super) backends: BTreeMap<&'a str, usize>,
     pub(super) stick_tables: &'a StickTables<'a>,
-    /// The names of the sections that only serve statistics or answer probes.
+    /// The names of the sections that only serve statistics.
     pub(super) statistics_backends: BTreeSet<&'a str>,
     pub(super) options: &'a ImportOptions,
     pub(super) source: &'a mut SourceConfig,
@@ -222,13 +224,16 @@ impl Builder<'_> {
         let mut selected: Option<(usize, &str)> = None;
         // The rules that select a section by something that `lb` cannot see.
         let mut splits = Vec::new();
+        let subject = |line: &Line| find_subject(&frontend.acls, line.words_from(2));
         for line in &frontend.use_backend_lines {
             let target = (line.number, line.word(1));
             match access::parse_condition(frontend, line.words_from(2)) {
-                _ if selected.is_some() => {}
-                Some(AclTest::Always) => selected = Some(target),
-                Some(AclTest::Ports(ports)) if ports.contains(&port) => selected = Some(target),
-                Some(AclTest::Ports(_)) => {}
+                Some(AclTest::Ports(ports)) if !ports.contains(&port) => {}
+                // After a rule for the fallback, later rules still apply while the default has servers.
+                Some(AclTest::Always | AclTest::Ports(_)) if selected.is_none() => {
+                    selected = Some(target);
+                    break;
+                }
                 Some(AclTest::HasServers(name, count, false))
                     if name == line.word(1) && preferred.is_none() =>
                 {
@@ -240,7 +245,9 @@ impl Builder<'_> {
                     preferred = Some((line, name, count));
                     selected = Some(target);
                 }
-                _ if self.statistics_backends.contains(line.word(1)) => {
+                _ if self.statistics_backends.contains(line.word(1))
+                    && subject(line) != Subject::Unknown =>
+                {
                     line.warn_minor(IGNORED_RULE, &mut self.source.notes)
                 }
                 _ => splits.push(line),
@@ -251,7 +258,6 @@ impl Builder<'_> {
         }
         let servers_min = preferred.as_ref().map_or(1, |(.., count)| *count);
         let has_ignored_rule = !splits.is_empty();
-        let tests_client = |line: &Line| access::tests_client(frontend, line.words_from(2));
         let select = |sections| Selection {
             sections,
             servers_min,
@@ -269,7 +275,14 @@ impl Builder<'_> {
             && let Some(split) = Split::find(frontend, &splits, last_section)
             && let Some(sections) = self.share_pool(&split, bind, port)
         {
-            if let Some(difference) = split.describe_difference() {
+            if !split.refused.is_empty() {
+                let reason = format!(
+                    "HAProxy refuses {}, for which no rule selects a backend. In `lb`, each method \
+                     reaches a server",
+                    split.refused.join(", ")
+                );
+                splits[0].warn_about_access(reason, &mut self.source.notes);
+            } else if let Some(difference) = split.describe_difference() {
                 splits[0].warn_minor(difference, &mut self.source.notes);
             }
             return Some(Selection {
@@ -288,17 +301,44 @@ impl Builder<'_> {
             && let Some(leader) = self.leader_among(&names.collect(), port)
         {
             for line in splits {
-                match tests_client(line) {
-                    true => line.warn_about_access(ALL_TO_LEADER, &mut self.source.notes),
-                    false => line.warn_minor(ALL_TO_LEADER, &mut self.source.notes),
+                // The section that loses its clients is that of the rule, or else the default.
+                let mut sections = [Some(line.word(1)), last_section].into_iter();
+                let is_harmless = subject(line) != Subject::Unknown
+                    && sections.all(|name| {
+                        name.is_some_and(|name| self.protects_no_more(frontend, name, leader))
+                    });
+                match is_harmless {
+                    true => line.warn_minor(ALL_TO_LEADER, &mut self.source.notes),
+                    false => line.warn_about_access(ALL_TO_LEADER, &mut self.source.notes),
                 }
             }
             return Some(select(Backend::new(leader)));
         }
+        let used = preferred
+            .as_ref()
+            .map(|(_, name, _)| &**name)
+            .or(last_section);
+        let used = used.and_then(|name| self.backends.get(name).copied());
         for line in splits {
-            match tests_client(line) {
-                true => line.warn_about_access(IGNORED_RULE, &mut self.source.notes),
-                false => line.warn(IGNORED_RULE, &mut self.source.notes),
+            // Without a section, the listener is not imported.
+            let is_harmless = used.is_none_or(|used| match subject(line) {
+                Subject::Servers => self.protects_no_more(frontend, line.word(1), used),
+                Subject::Request => {
+                    self.protects_no_more(frontend, line.word(1), used)
+                        && self.has_same_servers(line.word(1), used)
+                }
+                Subject::Unknown => false,
+            });
+            match is_harmless {
+                true => line.warn(IGNORED_RULE, &mut self.source.notes),
+                false => line.warn_about_access(IGNORED_RULE, &mut self.source.notes),
+            }
+            if let Some(&index) = self.backends.get(line.word(1)) {
+                // The charge for the next port reports an excess.
+                _ = self
+                    .source
+                    .budget
+                    .charge(self.proxies[index].size_per_port, line.number);
             }
         }
         let Some((line, name)) = selected else {
@@ -323,6 +363,37 @@ impl Builder<'_> {
                 reads: None,
             })),
         }
+    }
+
+    /// Returns true if the clients of the section `name` lose no access rule and no header at the
+    /// section `used`. Its other lines are reported by themselves.
+    fn protects_no_more(&self, frontend: &Proxy, name: &str, used: usize) -> bool {
+        let Some(&index) = self.backends.get(name) else {
+            return false;
+        };
+        let headers = |section: &Proxy| {
+            let server = section.servers.first();
+            let send_proxy = server.map(|server| server.options.send_proxy);
+            (HeaderRule::find(frontend, section), send_proxy)
+        };
+        let section = &self.proxies[index];
+        index == used
+            || section.connection_rules.is_empty()
+                && section
+                    .forwardfor_option
+                    .iter()
+                    .all(|it| HeaderRule::parse(it).is_some())
+                && headers(section) == headers(&self.proxies[used])
+    }
+
+    /// Returns true if the section `name` has the same servers as the section `used`.
+    fn has_same_servers(&self, name: &str, used: usize) -> bool {
+        let addresses = |index: usize| {
+            let servers = self.proxies[index].servers.iter();
+            HashSet::<_>::from_iter(servers.map(|server| (&server.host, server.port)))
+        };
+        let index = self.backends.get(name);
+        index.is_some_and(|&index| addresses(index) == addresses(used))
     }
 
     /// Returns the index of the enabled section with this name, and its pool. Reports nothing.
@@ -555,7 +626,8 @@ impl Builder<'_> {
         service.keys.on_full = (has_limit && !service.is_http()).then_some(RejectAction::Drop);
         if service.is_http() || service.route != Route::Leader && pool.servers.len() > 1 {
             let retries = backend.retries.and_then(|count| u8::try_from(count).ok());
-            service.keys.retries = retries.filter(|retries| *retries < lb_config::Service::RETRIES);
+            let retries = retries.filter(|retries| *retries < lb_config::Service::RETRIES);
+            service.keys.retries = service.keys.retries.or(retries);
             if let Some(line) = &backend.redispatch
                 && service.keys.mode.is_none()
                 && is_balanced_in_connect(address, pool)
@@ -567,10 +639,10 @@ impl Builder<'_> {
         let is_ipv4 = address.is_ipv4();
         let rules = (frontend, backend);
         let access = access::read_access(self.stick_tables, rules, service.route, is_ipv4, notes);
-        if let Some(reads) = reads {
-            access::compare_reads(
+        for second in &backends[1..] {
+            access::compare_second_section(
                 self.stick_tables,
-                (frontend, reads),
+                [frontend, backend, second],
                 (&access, &service),
                 notes,
             );
@@ -586,6 +658,9 @@ impl Builder<'_> {
             service.expect_proxy_headers(line, notes);
         }
         self.set_balancing(reads.unwrap_or(backend), pool, &mut service);
+        if let Some(line) = backends.iter().find_map(|it| it.cookie.as_ref()) {
+            replace_cookie(line, &mut service, &mut self.source.notes);
+        }
         let fallback = sections.fallback.filter(|_| pool.has_fallback);
         let sections = (backend, fallback.map(|index| &self.proxies[index]));
         if let (Route::Any, Some(fallback)) = (service.route, sections.1) {
@@ -697,6 +772,21 @@ impl Builder<'_> {
     }
 }
 
+/// Keeps each client on one server, as the `cookie` in `line` does. Call this after the algorithm is set.
+fn replace_cookie(line: &Line, service: &mut Service, notes: &mut Notes) {
+    let reason = match service.keys.algorithm {
+        None => "`lb` sets no cookie: all clients use the leader",
+        Some(Algorithm::First) => NO_AFFINITY,
+        Some(_) => {
+            service.keys.algorithm = Some(Algorithm::SourceHash);
+            "`lb` sets no cookie: `source-hash` selects the server by the client's address. Clients \
+             behind one proxy share a server, and a client can lose its server if its address changes, \
+             or if a server joins"
+        }
+    };
+    line.warn_minor(reason, notes);
+}
+
 /// Keeps a service on one server at a time if both of its sections are. The servers of the fallback are
 /// equal backups, so other combinations differ from HAProxy.
 fn order_fallback((main, fallback): (&Proxy, &Proxy), service: &mut Service, notes: &mut Notes) {
@@ -735,6 +825,7 @@ fn order_fallback((main, fallback): (&Proxy, &Proxy), service: &mut Service, not
 
 /// Reports the options of a `bind` line that are omitted or mistyped.
 fn report_bind_options(line: &Line, notes: &mut Notes) {
+    let is_known = |word: &String| VALUES.haproxy_bind.has_value(word).is_some();
     let mut has_ignored_options = false;
     let mut words = line.words_from(2).iter().peekable();
     while let Some(word) = words.next() {
@@ -747,31 +838,23 @@ fn report_bind_options(line: &Line, notes: &mut Notes) {
                 values.check_option(line, (&option, value), parse_time, notes);
             }
             Some(false) => {}
-            None if option.starts_with("quic-") => break,
+            None if option.starts_with("quic-") => {
+                words.next_if(|word| !is_known(word));
+            }
             None if option.starts_with("no-") || option.starts_with("force-") => {}
             None => {
-                notes.warn(
-                    line.number,
-                    directive,
-                    "`lb import` does not know this option",
-                );
+                notes.warn_about_access(line.number, directive, UNKNOWN_OPTION);
                 // The next word may be the value of this option.
-                let is_known = |word: &String| VALUES.haproxy_bind.has_value(word).is_some();
                 words.next_if(|word| !is_known(word));
                 continue;
             }
         }
         match DIRECTIVES.haproxy_bind.find(&[option]) {
-            Some(row) if row.effect == Effect::ChangesBehavior => {
-                notes.add(
-                    line.number,
-                    directive,
-                    row.remark.clone(),
-                    row.severity(std::slice::from_ref(word)),
-                );
+            Some(row) if row.severity() == Severity::Info => {
+                has_ignored_options |= row.effect == Effect::Ignored;
             }
-            Some(row) => has_ignored_options |= row.effect == Effect::Ignored,
-            None => {}
+            Some(row) => notes.add(line.number, directive, row.remark.clone(), row.severity()),
+            None => notes.warn_about_access(line.number, directive, UNKNOWN_OPTION),
         }
     }
     if has_ignored_options {

@@ -5,10 +5,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use lb_config::{StatisticsPage, Web};
 
+use super::conditions::{Subject, find_subject};
 use super::probes::answers_probes;
 use super::sections::{Kind, Section};
 use crate::address::AddressSpec;
 use crate::line::Line;
+use crate::mapping::{DIRECTIVES, Effect};
 use crate::model::Statistics;
 
 /// The path of the page if there is no `stats uri`.
@@ -138,10 +140,16 @@ fn protect(lines: &[&Line], statistics: &mut Statistics) {
         page,
         notes,
     } = statistics;
+    let mut acls: BTreeMap<String, Vec<Line>> = BTreeMap::new();
+    for &line in lines.iter().filter(|line| is(line, &["acl"])) {
+        acls.entry(line.word(1).to_owned())
+            .or_default()
+            .push(line.clone());
+    }
     for line in lines {
         if is(line, &["stats", "auth"]) {
             page.logins.push(line.word(2).to_owned());
-        } else if restricts_access(line) {
+        } else if may_restrict_access(line, &acls) {
             let port = address.unwrap_or(Web::LISTEN).port();
             *address = Some((Ipv4Addr::LOCALHOST, port).into());
             let reason = "`lb` cannot protect its page in this way, so the web port only listens on \
@@ -151,20 +159,36 @@ fn protect(lines: &[&Line], statistics: &mut Statistics) {
     }
 }
 
-fn restricts_access(line: &Line) -> bool {
-    let denies = ["auth", "deny", "reject", "silent-drop", "tarpit"];
-    let has_word = |word: &str| {
-        line.words
+/// Returns false if the page is known to be as well protected without `line`.
+fn may_restrict_access(line: &Line, acls: &BTreeMap<String, Vec<Line>>) -> bool {
+    let table = &DIRECTIVES.haproxy_sections;
+    let tests_client = || {
+        let start = line
+            .words
             .iter()
-            .any(|found| found.eq_ignore_ascii_case(word))
+            .position(|it| it == "if" || it == "unless");
+        start.is_some_and(|at| find_subject(acls, line.words_from(at)) == Subject::Unknown)
     };
-    is(line, &["stats", "http-request"])
-        || is(line, &["stats", "scope"])
-        || is(line, &["tcp-request"]) && denies.into_iter().any(has_word)
-        || denies
-            .into_iter()
-            .any(|action| is(line, &["http-request", action]))
-        || is(line, &["bind"]) && has_word("ssl")
+    match (&*line.lowercase_word(0), &*line.lowercase_word(1)) {
+        ("stats", action) => matches!(action, "http-request" | "scope"),
+        ("bind", _) => line.words_from(2).chunks(1).any(|option| {
+            let row = DIRECTIVES.haproxy_bind.find(option);
+            option[0].eq_ignore_ascii_case("interface")
+                || row.is_some_and(|row| row.effect == Effect::Invalid)
+        }),
+        ("tcp-request", _) => !table.is_harmless(&line.words),
+        // The answer to a probe.
+        ("http-request", "return") => {
+            line.word_after("status").is_some_and(|it| it != "200") || tests_client()
+        }
+        _ if enables_metrics(line) => tests_client(),
+        ("no" | "http-response", _) => false,
+        _ => {
+            let row = table.find(&line.words);
+            let row = row.or_else(|| DIRECTIVES.haproxy_checks.find(&line.words));
+            row.is_none_or(|row| row.effect == Effect::Invalid)
+        }
+    }
 }
 
 /// Parses the first address of a `bind` line. `::` becomes `0.0.0.0`, because a container often has
@@ -179,6 +203,12 @@ fn parse_address(word: &str) -> Option<SocketAddr> {
         ip,
         spec.port.parse().ok().filter(|port| *port > 0)?,
     ))
+}
+
+/// Returns true if `section` has a page with statistics or metrics.
+pub(super) fn has_page(section: &Section) -> bool {
+    let mut own_lines = section.lines.iter().filter(|line| !line.inherited);
+    own_lines.any(|line| enables_page(line) || enables_metrics(line))
 }
 
 fn enables_page(line: &Line) -> bool {

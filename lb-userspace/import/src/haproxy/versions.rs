@@ -38,7 +38,11 @@ pub(super) fn report(bind: &Line, sections: &[&Proxy], pool: &Pool, notes: &mut 
             "`lb` does not translate to {}: the servers have to accept the clients' version of HTTP",
             protocol_of(server)
         );
-        notes.warn(server.line, directive(server), reason);
+        match protocol_of(server) {
+            "h1" | "h2" => notes.warn(server.line, directive(server), reason),
+            // Clients could speak FastCGI themselves, and so run any script.
+            _ => notes.warn_about_access(server.line, directive(server), reason),
+        }
     } else if bind.word_after("proto").is_none()
         && let Some(server) = servers().find(|server| protocol_of(server) == "h2")
     {

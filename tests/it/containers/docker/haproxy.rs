@@ -40,7 +40,7 @@ fn the_image_replaces_that_of_haproxy() {
     project.scale_up_and_down();
 
     // The container only sees changes that keep the file's inode.
-    project.run("cp haproxy.cfg original && echo '    cookie ID insert' >> haproxy.cfg");
+    project.run("cp haproxy.cfg original && echo '    redirect scheme https' >> haproxy.cfg");
     project.wait_for_status(|status| status["reload_error"].is_string());
     project.wait_for_round_robin(2);
     project.run("sed 's/frontend http/frontend site/' original > haproxy.cfg");
