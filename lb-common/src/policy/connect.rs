@@ -83,7 +83,7 @@ pub fn connect<A: Address, T: Sockets<A> + Tables<A>>(
             cold_path();
             let verdict = rejection(reason, service.id, service.options, TargetId::NONE);
             match verdict.reason {
-                Reason::Queued => verdict,
+                Reason::Queued if !service.is_direct_only() => verdict,
                 _ => refuse(tables, syn, &verdict),
             }
         }
@@ -102,8 +102,20 @@ pub fn needs_header<A: Address, T: Selection<A>>(tables: &T, service: &Service) 
 /// cannot change its server after `connect()`, so only the proxy can try another one. If the proxy
 /// does not run, the caller must continue with [`connect`].
 #[inline(always)]
-pub const fn prefers_proxy(service: &Service) -> bool {
+pub fn prefers_proxy<A: Address, T: Selection<A>>(tables: &T, service: &Service) -> bool {
     service.options.contains(Options::PROXY_LOCAL_CLIENTS)
+        && !service.is_direct_only()
+        && has_server_or_queue(tables, service)
+}
+
+/// Returns false if the proxy could only reset a client. Its `connect()` must fail instead, so that a
+/// test of the port fails, and the client can try another address before it sends a request.
+#[inline(always)]
+pub fn has_server_or_queue<A: Address, T: Selection<A>>(tables: &T, service: &Service) -> bool {
+    service.options.contains(Options::QUEUE)
+        || tables
+            .target(tables.slot(service.first_slot))
+            .is_some_and(|target| target.is_installed())
 }
 
 /// The network namespaces in which the agent can reset a socket.

@@ -165,18 +165,38 @@ pub struct Service {
     pub affinity_timeout: u32,
     /// The ID of the service.
     pub id: ServiceId,
-    /// Number of the [`Algorithm`] in the lower half, and the [`Packing`] in the upper half. A program
-    /// of release 0.2.0 takes a service with a packing for Maglev, and selects one of its slots.
+    /// Number of the [`Algorithm`] in the lowest three bits, then [`Self::is_direct_only`], and the
+    /// [`Packing`] in the upper half. A program of release 0.2.0 takes a service with a packing for Maglev,
+    /// and selects one of its slots.
     pub algorithm: u8,
     /// Further options.
     pub options: Options,
 }
 
 impl Service {
+    /// The bit for [`Self::is_direct_only`]. [`Options`] has no room for it.
+    const DIRECT_ONLY: u8 = 8;
+
     /// Returns the algorithm that selects a slot.
     #[inline(always)]
     pub const fn algorithm(&self) -> Algorithm {
-        Algorithm::from_number(self.algorithm & 0xf)
+        Algorithm::from_number(self.algorithm & (Self::DIRECT_ONLY - 1))
+    }
+
+    /// Returns true if a client on this host must not be sent to the proxy if it can connect directly,
+    /// not even to wait. The firewall has to see the client's own socket.
+    #[inline(always)]
+    pub const fn is_direct_only(&self) -> bool {
+        self.algorithm & Self::DIRECT_ONLY != 0
+    }
+
+    /// Returns this service, for which [`Self::is_direct_only`] is true if `condition` is.
+    #[must_use]
+    pub const fn with_direct_only(mut self, condition: bool) -> Self {
+        if condition {
+            self.algorithm |= Self::DIRECT_ONLY;
+        }
+        self
     }
 
     /// Returns the value of the field [`algorithm`](Self#structfield.algorithm).

@@ -1,7 +1,9 @@
 //! Clients on the balancer's host, with connections that are steered in `connect()`.
 
 use lb_common::fake::{FakePacket, FakeTables, trace};
-use lb_common::policy::connect::{connect, needs_header, peer_address, release, synthetic_syn};
+use lb_common::policy::connect::{
+    connect, needs_header, peer_address, prefers_proxy, release, synthetic_syn,
+};
 use lb_common::tables::flow::Tick;
 use lb_common::tables::log::{EndKind, EndedConnection, LogSampling};
 use lb_common::tables::service::{Algorithm, Listener, Options, Rule, Service, ServiceId};
@@ -232,7 +234,32 @@ fn only_the_proxy_gets_a_server_that_expects_a_header<A: Family>() {
     );
 }
 
+fn the_proxy_is_only_preferred_with_a_server_or_a_queue<A: Family>() {
+    let mut tables = tables::<A>(Mode::Nat);
+    let mut service = *tables.services.values().next().expect("the only service");
+    service.options = Options::PROXY_LOCAL_CLIENTS;
+    assert!(prefers_proxy(&tables, &service));
+    assert!(!prefers_proxy(&tables, &service.with_direct_only(true)));
+    tables.slots.clear();
+    assert!(!prefers_proxy(&tables, &service));
+    service.options = service.options.with(Options::QUEUE, true);
+    assert!(prefers_proxy(&tables, &service));
+}
+
+fn a_client_that_must_connect_directly_does_not_wait<A: Family>() {
+    let mut tables = tables::<A>(Mode::Nat);
+    change(&mut tables, |service| {
+        service.options = Options::QUEUE;
+        *service = service.with_direct_only(true);
+    });
+    assert_eq!(open_connection(&tables, SOCKET).reason, Reason::Opened);
+    tables.slots.clear();
+    assert_eq!(open_connection(&tables, SOCKET).reason, Reason::NoTarget);
+}
+
 on_both_families! {
+    the_proxy_is_only_preferred_with_a_server_or_a_queue
+    a_client_that_must_connect_directly_does_not_wait
     a_client_of_a_service_with_a_queue_is_sent_to_the_proxy_if_there_is_no_server
     only_the_proxy_gets_a_server_that_expects_a_header
     a_trace_names_the_full_server_first

@@ -10,6 +10,9 @@ use crate::tables::AddressFamily;
 /// The third word of an IPv4 address that is mapped into IPv6 (`::ffff:0:0/96`).
 const MAPPED: u32 = 0xffff_u32.to_be();
 
+/// The index of the loopback interface in each network namespace.
+const LOOPBACK_INDEX: u32 = 1;
+
 /// How an address is stored in a system call.
 pub trait SocketAddress {
     /// The type of the address.
@@ -62,6 +65,13 @@ pub fn is_mapped(call: *mut bpf_sock_addr) -> bool {
     read!(call.user_ip6[0]) == 0
         && read!(call.user_ip6[1]) == 0
         && read!(call.user_ip6[2]) == MAPPED
+}
+
+/// Returns true if the socket is bound to a device from which it cannot reach a loopback address.
+#[inline(always)]
+pub fn is_bound_to_nic(call: *mut bpf_sock_addr) -> bool {
+    let socket = socket(call);
+    !socket.is_null() && read!(socket.bound_dev_if) > LOOPBACK_INDEX
 }
 
 /// Returns the port that a socket is connected to.

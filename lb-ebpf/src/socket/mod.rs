@@ -22,7 +22,8 @@ use aya_ebpf::helpers::generated::{bpf_get_netns_cookie, bpf_get_socket_cookie, 
 use aya_ebpf::programs::{SockAddrContext, SockContext, SockOpsContext};
 use lb_common::base::atomic::increment;
 use lb_common::policy::connect::{
-    ResetScope, connect, needs_header, peer_address, prefers_proxy, refuse, release, synthetic_syn,
+    ResetScope, connect, has_server_or_queue, needs_header, peer_address, prefers_proxy, refuse,
+    release, synthetic_syn,
 };
 use lb_common::tables::counters::service_verdict_index;
 use lb_common::tables::flow::FlowKey;
@@ -107,7 +108,9 @@ fn require_proxy<F: SocketAddress>(context: &SockAddrContext) -> i32 {
     };
     let cookie = cookie(context);
     let syn = synthetic_syn(F::bound_address(sock_addr), vip, port, cookie);
-    if proxy::divert::<F>(context, cookie, &syn.key, false) {
+    if has_server_or_queue::<F::Address, _>(&Maps, &service)
+        && proxy::divert::<F>(context, cookie, &syn.key, false)
+    {
         return ALLOW;
     }
     count(&Verdict::for_service(Reason::NoTarget, service.id));
@@ -143,7 +146,8 @@ fn prepare<F: SocketAddress>(
     {
         return false;
     }
-    !(prefers_proxy(service) && proxy::divert::<F>(context, cookie, key, false))
+    !(prefers_proxy::<F::Address, _>(&Maps, service)
+        && proxy::divert::<F>(context, cookie, key, false))
 }
 
 /// Steers a TCP connection if it is for a service. Its large stack frame must not be above that of

@@ -49,6 +49,9 @@ pub fn divert<F: SocketAddress>(
     let Some(address) = host.proxy_address(namespace, F::LOOPBACK, kernel::now()) else {
         return false;
     };
+    if address == F::LOOPBACK && address::is_bound_to_nic(context.sock_addr) {
+        return false;
+    }
     let origin = Origin {
         key: FlowKey {
             source: key.source.mapped(),

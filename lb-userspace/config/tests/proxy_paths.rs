@@ -147,7 +147,10 @@ fn local_clients_use_the_proxy_and_the_firewall_is_obeyed_unless_there_is_no_int
             "{top}\n[pool.p]\nserver = '10.0.0.1:80'\n[service.s]\nlisten = '{listen}'\npool = 'p'\n{key}"
         );
         let config = Config::parse(&text).unwrap();
-        let found = (config.services["s"].local_clients, config.obeys_firewall());
+        let found = (
+            config.local_path(&config.services["s"]),
+            config.obeys_firewall(),
+        );
         assert_eq!(found, (local_clients, obeys_firewall), "{text}");
     }
 }

@@ -21,6 +21,7 @@ pub(crate) mod local_clients;
 mod lookups;
 mod member_lists;
 pub mod outlook;
+mod owner_rules;
 mod path_check;
 mod paths;
 mod pauses;

@@ -44,7 +44,7 @@ impl Settings {
                 queue_timeout: service.queue_timeout,
                 send_proxy: pool.and_then(|pool| pool.send_proxy).map(Into::into),
                 may_half_close: pool.is_none_or(|pool| pool.sessions.is_none()),
-                proxies_local_clients: service.local_clients == LocalPath::Proxy,
+                proxies_local_clients: config.local_path(service) == LocalPath::Proxy,
                 keeps_filter: !service.mode.is_proxy() && !config.serves_other_interfaces(service),
             };
             (service.listen, settings)

@@ -4,6 +4,7 @@
 
 mod in_containers;
 mod load;
+mod owners;
 mod resets;
 mod retries;
 mod tables;

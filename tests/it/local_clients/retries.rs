@@ -53,8 +53,50 @@ fn only_this_service_uses_the_proxy_and_only_while_an_agent_runs() {
     assert!(wait_until(WAIT_TIMEOUT, || request() == Ok(1)));
 }
 
+#[test]
+fn without_a_server_and_a_queue_connect_fails() {
+    privileged!(LocalClients);
+    for family in Family::BOTH {
+        let mut site = site_as_service(family, THROUGH_PROXY);
+        site.depose(2);
+        for namespace in site.namespaces() {
+            let error = namespace.enter(|| TcpStream::connect(family.write()));
+            assert_eq!(error.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        }
+        site.lb_output(&["pause", WRITE_SERVICE, "--timeout", "1m"]);
+        let mut client = send_request(site.lab.balancer(), family.write());
+        site.set_role(2, ReportedRole::leader(2));
+        site.lb_output(&["resume", WRITE_SERVICE]);
+        expect_answer(&mut client, 2);
+    }
+}
+
 mod variants {
+    use std::process::Command;
+
+    use lb_tests::privilege::has_requirements;
+
     use super::*;
+
+    #[test]
+    fn a_socket_that_is_bound_to_a_device_is_served() {
+        privileged!(LocalClients);
+        if !has_requirements(&["curl"]) {
+            return;
+        }
+        for family in Family::BOTH {
+            let site = site_as_service(family, THROUGH_PROXY);
+            let [host, container] = site.namespaces();
+            for (namespace, device) in [(host, "if!eth0"), (host, "if!lo"), (container, "if!eth0")]
+            {
+                let url = format!("http://{}/whoami", family.write());
+                let mut curl = Command::new("curl");
+                curl.args(["-sSf", "--max-time", "30", "--interface", device, &url]);
+                let output = namespace.output(&mut curl).unwrap();
+                assert!(output.status.success(), "{device}: {output:?}");
+            }
+        }
+    }
 
     #[test]
     fn a_service_of_the_proxy_is_not_ready_without_its_address() {

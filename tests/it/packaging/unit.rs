@@ -44,15 +44,18 @@ impl Service {
         Self { site, notices }
     }
 
-    /// Runs the unit's `ExecStartPre` commands on the lab's bpffs, then starts the agent.
+    /// Runs the unit's `ExecStartPre` commands in the lab, then starts the agent.
     fn start(&mut self) {
         let bpffs = self.site.lab.bpffs().display().to_string();
         for exec_start_pre in settings("ExecStartPre") {
             let command = exec_start_pre.strip_prefix("-+").unwrap();
             let command = command.replace("/sys/fs/bpf", &bpffs);
             let command = command.replace("lb:lb", &format!("{USER}:{USER}"));
-            let done = Command::new("sh").args(["-c", &command]).status().unwrap();
-            assert!(done.success(), "{command}");
+            let command = command.replace(" lb ", &format!(" {USER} "));
+            let run = || Command::new("sh").args(["-c", &command]).status().unwrap();
+            let done = self.site.lab.balancer().enter(run);
+            // A kernel without iptables-legacy lacks the files in `/proc/net`.
+            assert!(done.success() || command.contains("/proc/net"), "{command}");
         }
         self.site.balancer.start_process().unwrap();
         self.wait_for("READY=1");

@@ -62,8 +62,20 @@ impl Config {
     /// Returns true if the file lets programs in other network namespaces connect directly to a server.
     pub fn steers_containers(&self) -> bool {
         let is_direct =
-            |it: &Service| !it.mode.is_proxy() && it.local_clients == LocalPath::Connect;
+            |it: &Service| !it.mode.is_proxy() && self.local_path(it) == LocalPath::Connect;
         self.cgroup.cgroup().is_some() && self.services.values().any(is_direct)
+    }
+
+    /// Returns how the file lets clients on this host reach the servers. An agent without an interface
+    /// often runs in a pod, and the next pod cannot take over the connections of the proxy.
+    pub fn local_path(&self, service: &Service) -> LocalPath {
+        match service.local_clients {
+            Some(path) => path,
+            None if service.mode != Mode::Http && self.serves_only_local_clients() => {
+                LocalPath::Connect
+            }
+            None => LocalPath::Proxy,
+        }
     }
 
     /// Returns true if the agent must select the network interfaces. A cgroup without an interface

@@ -34,6 +34,10 @@ impl Config {
         if let Some(peers) = peers.filter(|peers| peers.active == ActiveBalancers::One) {
             peers.balancers.sort();
         }
+        // A file that names the default agrees with one that leaves it out.
+        for service in config.services.values_mut() {
+            service.local_clients = Some(self.local_path(service));
+        }
         let file = config.to_toml_table();
         let mut digests = BTreeMap::new();
         let mut add = |name: String, value: Option<Value>, secrets: &Secrets| {

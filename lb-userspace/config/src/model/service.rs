@@ -65,9 +65,9 @@ pub struct Service {
     /// In the mode `http`: how long a server may take until its answer begins. `None`: no limit.
     #[serde(serialize_with = "print::duration")]
     pub answer_timeout: Option<Duration>,
-    /// How clients on this host reach the servers. Default `proxy`, or `connect` if there are no other
-    /// clients.
-    pub local_clients: LocalPath,
+    /// How clients on this host reach the servers. `None`: it depends on
+    /// [the file](super::Config::local_path), and on the host's firewall.
+    pub local_clients: Option<LocalPath>,
     /// See [`Config::has_fallback`](super::Config::has_fallback). `None`: it depends on the mode.
     pub proxy_fallback: Option<bool>,
     /// Maximum number of open connections. `None`: no limit.

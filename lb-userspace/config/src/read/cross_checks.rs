@@ -169,7 +169,7 @@ impl ParsedFile<'_> {
     }
 
     /// Returns true if the file has a cgroup, and needs no interface.
-    pub(super) fn are_clients_local(&self) -> bool {
+    fn are_clients_local(&self) -> bool {
         let mut listeners = self.services().flat_map(|service| &service.listen);
         let has_wildcard = listeners.any(|listen| listen.get_ref().ip().is_unspecified());
         self.cgroup.cgroup().is_some() && !self.has_interfaces && !has_wildcard

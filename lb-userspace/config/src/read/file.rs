@@ -19,8 +19,7 @@ use super::{listen, log, peers, pool, service, web};
 use crate::base::name::{PoolName, ServiceName, check_name};
 use crate::model::config::{CONNECTIONS_RANGE, MAX_CONNECTIONS_RANGE};
 use crate::model::{
-    ActiveBalancers, Config, Firewall, Hook, Limits, LocalClients, LocalPath, Mode, Peers, Snat,
-    Timeouts,
+    ActiveBalancers, Config, Firewall, Hook, Limits, LocalClients, Mode, Peers, Snat, Timeouts,
 };
 use crate::parser::environment::Values;
 use crate::parser::fields::{Fields, NamedTable};
@@ -257,11 +256,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     fields.report_unknown_keys();
     parsed.check(problems);
 
-    let are_clients_local = parsed.are_clients_local();
-    let (mut pools, mut services) = (parsed.pools?, parsed.services?);
-    if are_clients_local {
-        connect_directly_by_default(&mut services);
-    }
+    let (mut pools, services) = (parsed.pools?, parsed.services?);
     collect_replica_tests(&mut pools, &services);
     let (pools, services) = (pools.into_iter(), services.into_values());
     Some(Config {
@@ -289,16 +284,6 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
             .map(|service| (service.name.clone(), service))
             .collect(),
     })
-}
-
-/// Sets the default of `local_clients` for a file without an interface. Such an agent often runs in a
-/// pod, and the next pod cannot take over the connections of the proxy.
-fn connect_directly_by_default(services: &mut BTreeMap<ServiceName, ParsedService>) {
-    for parsed in services.values_mut().filter(|it| it.mode != Mode::Http) {
-        for service in &mut parsed.services {
-            service.local_clients = parsed.local_clients.unwrap_or(LocalPath::Connect);
-        }
-    }
 }
 
 /// Reports the keys that have no meaning without a program in the kernel.

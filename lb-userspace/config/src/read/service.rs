@@ -17,8 +17,8 @@ use crate::base::name::{PoolName, ServiceName};
 use crate::model::config::MAX_CONNECTIONS_RANGE;
 use crate::model::service::RULES_MAX;
 use crate::model::{
-    Access, AccessRules, Algorithm, ConnectionAction, LocalPath, Mode, OnIdle, QuietTime, Rate,
-    ReplicaTest, Route, Service, SourceLimits,
+    Access, AccessRules, Algorithm, ConnectionAction, Mode, OnIdle, QuietTime, Rate, ReplicaTest,
+    Route, Service, SourceLimits,
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
@@ -51,7 +51,6 @@ pub(super) struct ParsedService {
     pub(super) reads: Option<Spanned<Route>>,
     pub(super) replica: Option<Spanned<Arc<ReplicaTest>>>,
     pub(super) mode: Mode,
-    pub(super) local_clients: Option<LocalPath>,
     /// True if a listener gets the mode `proxy` if a server has another address family.
     pub(super) proxies_other_family: bool,
     /// The prefixes of `allow`, then those of `deny`, each in the order of the file.
@@ -146,7 +145,7 @@ pub(super) fn read(
             forwarded_for_except: http.forwarded_for_except.clone(),
             redirect_is_refusal: http.redirect_is_refusal.unwrap_or(true),
             answer_timeout: http.answer_timeout,
-            local_clients: local_clients.unwrap_or(LocalPath::Proxy),
+            local_clients,
             proxy_fallback,
             max_connections,
             on_no_target,
@@ -197,7 +196,6 @@ pub(super) fn read(
         reads: http.reads,
         replica,
         mode,
-        local_clients,
         proxies_other_family,
         rules,
         allows_private,

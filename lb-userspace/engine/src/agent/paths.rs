@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use lb_api::Concern;
 use lb_config::{Access, Config, Mode, PoolName, Service};
 
+use crate::agent::owner_rules::OwnerFindings;
 use crate::agent::planner::Planner;
 use crate::agent::removed_policies::RemovedPolicies;
 use crate::agent::{Agent, Pools};
@@ -45,6 +46,7 @@ pub(super) struct Paths {
     /// The results of searches in `rules`. A host can have thousands of rules, and each plan and each
     /// status needs the results.
     findings: Arc<Mutex<BTreeMap<Side, Vec<Finding>>>>,
+    pub owner_findings: OwnerFindings,
 }
 
 impl Paths {
@@ -66,6 +68,7 @@ impl Paths {
     pub fn configure(&mut self, config: &Config) {
         self.pools_by_address = Arc::new(pools_by_address(config));
         self.findings = Arc::default();
+        self.owner_findings = Arc::default();
         let servers = &self.pools_by_address;
         Arc::make_mut(&mut self.routes).retain(|address, _| servers.contains_key(address));
         Arc::make_mut(&mut self.routed_marks).retain(|address, _| servers.contains_key(address));
@@ -146,6 +149,11 @@ impl Paths {
     pub fn set_rules(&mut self, rules: Arc<HostRules>) {
         self.rules = rules;
         self.findings = Arc::default();
+        self.owner_findings = Arc::default();
+    }
+
+    pub fn rules(&self) -> &HostRules {
+        &self.rules
     }
 
     /// Returns the rules for the clients of a service, and for its connections to these servers.

@@ -3,6 +3,7 @@
 //! For a connection, a rule applies, does not apply, or is not understood.
 
 mod concerns;
+mod owners;
 mod packet;
 mod ranges;
 mod rule;
@@ -16,6 +17,8 @@ use std::sync::Arc;
 pub(crate) use concerns::{NOT_REPLICATED, list};
 pub use concerns::{ServiceFindings, describe_findings};
 use ipnet::IpNet;
+pub(crate) use owners::LOOPBACK_NIC;
+pub use owners::{Destination, OwnerFinding, OwnerRules};
 use packet::Connection;
 pub use ranges::Ranges;
 pub use rule::{Chain, Condition, Effect, End, Hook, Rule, RuleKind, State, Table, Test};
@@ -30,6 +33,8 @@ pub struct HostRules {
     pub ipsec: Table,
     /// The firewall's tables that can change packets.
     pub firewall: Arc<Vec<Table>>,
+    /// The rules for the owners of sockets. `None` until the first attempt to read the firewall has ended.
+    pub owners: Option<OwnerRules>,
     /// The NICs with the kernel program, by index.
     pub nics: BTreeMap<u32, AttachedNic>,
     /// Why some rules cannot be read.

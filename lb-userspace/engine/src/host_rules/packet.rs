@@ -8,7 +8,7 @@ use ipnet::IpNet;
 
 use super::{Chain, Effect, End, Hook, Ranges, Rule, RuleKind, Side, State, Test};
 
-const SYN: u8 = 0x02;
+pub(super) const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 
 /// The source ports that Linux selects by default.
@@ -113,20 +113,14 @@ impl Packet<'_> {
     fn evaluate(&self, test: &Test) -> Option<bool> {
         let local_address = self.connection.local_address();
         Some(match test {
-            Test::Unknown => return None,
+            Test::Unknown | Test::Owner => return None,
             Test::Constant(result) => *result,
             Test::IsIpv4(is_ipv4) => local_address.is_ipv4() == *is_ipv4,
             Test::Address(_, addresses) => addresses.contains(Ranges::number(local_address)),
             Test::Port(end, ports) => self.has_port(*end, ports),
             Test::IsLocal(end) => self.is_local(*end),
             Test::Nic(end, _) if self.is_local(*end) => false,
-            Test::Nic(_, names) => {
-                let nic = self.connection.nic?;
-                names.iter().any(|name| match name.strip_suffix('*') {
-                    Some(prefix) => nic.starts_with(prefix),
-                    None => nic == name,
-                })
-            }
+            Test::Nic(_, names) => matches_nic(names, self.connection.nic?),
             Test::State(states) => states.contains(&self.state),
             Test::IsReply(is_reply) => self.is_reply == *is_reply,
             Test::Flags { mask, value } => self.flags & mask == *value,
@@ -144,10 +138,7 @@ impl Packet<'_> {
         if is_listener {
             return ports.contains(listener.port().into());
         }
-        // A rule for a few of these ports is meant for another service, and only matches by chance.
-        let listed = ports.within(EPHEMERAL_PORTS);
-        let count: u128 = listed.map(|(first, last)| last - first + 1).sum();
-        count > (EPHEMERAL_PORTS.1 - EPHEMERAL_PORTS.0) / 2
+        has_most_ephemeral_ports(ports)
     }
 
     fn is_outgoing(&self) -> bool {
@@ -177,4 +168,20 @@ impl Packet<'_> {
             RuleKind::Ipsec | RuleKind::OptionalIpsec | RuleKind::Mark | RuleKind::Route => true,
         }
     }
+}
+
+/// Returns true if `nic` has one of the `names` of a [`Test::Nic`].
+pub(super) fn matches_nic(names: &[String], nic: &str) -> bool {
+    names.iter().any(|name| match name.strip_suffix('*') {
+        Some(prefix) => nic.starts_with(prefix),
+        None => nic == name,
+    })
+}
+
+/// Returns true if a port that the kernel selects is probably one of the `ports`. A rule for a few of
+/// these ports is meant for another service, and only matches by chance.
+pub(super) fn has_most_ephemeral_ports(ports: &Ranges) -> bool {
+    let listed = ports.within(EPHEMERAL_PORTS);
+    let count: u128 = listed.map(|(first, last)| last - first + 1).sum();
+    count > (EPHEMERAL_PORTS.1 - EPHEMERAL_PORTS.0) / 2
 }

@@ -58,6 +58,8 @@ pub struct Chain {
     pub hook: Option<Hook>,
     /// True if the hook only gets the first packet of a connection.
     pub is_nat: bool,
+    /// True if the hook drops the packets that no rule accepts.
+    pub drops_by_default: bool,
     /// The rules, in their order.
     pub rules: Vec<Rule>,
 }
@@ -144,6 +146,8 @@ impl From<Test> for Condition {
 pub enum Test {
     /// The test is not understood.
     Unknown,
+    /// A test of the user, the group or the cgroup of the socket.
+    Owner,
     /// The result is the same for all connections of `lb`, as for the protocol.
     Constant(bool),
     /// The packet has IPv4 if true, and IPv6 otherwise.
@@ -198,7 +202,7 @@ pub enum State {
 impl Table {
     /// Removes the chains of all hooks that change no packet. On most hosts, nothing remains.
     pub fn retain_changes(&mut self) {
-        let is_change = |effect: &Effect| effect.change().is_some();
+        let is_change = |rule: &Rule| rule.effect.change().is_some();
         let mut needed = BTreeSet::new();
         for (name, chain) in &self.chains {
             if chain.hook.is_some() && self.leads_to(name, is_change) {
@@ -213,14 +217,12 @@ impl Table {
         }
     }
 
-    fn leads_to(&self, start: &str, is_wanted: impl Fn(&Effect) -> bool) -> bool {
+    pub(super) fn leads_to(&self, start: &str, is_wanted: impl Fn(&Rule) -> bool) -> bool {
         let chains = self.reachable_from(start).into_values();
-        chains
-            .flat_map(|chain| &chain.rules)
-            .any(|rule| is_wanted(&rule.effect))
+        chains.flat_map(|chain| &chain.rules).any(is_wanted)
     }
 
-    fn reachable_from<'a>(&'a self, start: &'a str) -> BTreeMap<&'a str, &'a Chain> {
+    pub(super) fn reachable_from<'a>(&'a self, start: &'a str) -> BTreeMap<&'a str, &'a Chain> {
         let mut reached = BTreeMap::new();
         let mut pending = vec![start];
         while let Some(name) = pending.pop() {

@@ -11,11 +11,11 @@ use super::packet::{Connection, Packet};
 use super::{Effect, Finding, Ranges, RuleKind, Table};
 
 /// nftables allows no more nested jumps.
-const DEPTH_MAX: usize = 16;
+pub(super) const DEPTH_MAX: usize = 16;
 
 /// The limit of comparisons for one packet at one hook, because the search runs in the main loop. The
 /// remaining rules are not understood.
-const STEPS_MAX: usize = 200_000;
+pub(super) const STEPS_MAX: usize = 200_000;
 
 /// The rules that were found, by their kind and by whether they certainly apply.
 #[derive(Default)]

@@ -158,6 +158,9 @@ pub struct Settings {
     pub is_proxied: bool,
     /// True if clients on this host connect to the proxy while an agent runs.
     pub proxies_local_clients: bool,
+    /// True if clients on this host do not use the proxy, not even to wait. This overrides
+    /// `proxies_local_clients` and `queue`.
+    pub is_direct_only: bool,
     /// True if the service stops when the [lease](lb_common::tables::lease) ends.
     pub needs_agent: bool,
 }

@@ -118,7 +118,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         redirect_is_refusal: true,
         answer_timeout: None,
         on_idle: OnIdle::Reset,
-        local_clients: LocalPath::Connect,
+        local_clients: Some(LocalPath::Connect),
         proxy_fallback: None,
         pause: None,
     }

@@ -19,7 +19,7 @@ use lb_api::{Concern, Urgency};
 use lb_config::{Config, Firewall, Hook, Mode};
 pub use missed_clients::{MissedClients, describe_fix};
 use parking_lot::Mutex;
-pub use rules::{predict_rule_concerns, watch_rules};
+pub use rules::{ConnectHook, predict_rule_concerns, watch_rules};
 use source_ports::ReservedPorts;
 pub use source_ports::SparePorts;
 use tokio::sync::watch;

@@ -30,6 +30,7 @@ pub fn kernel_service(entry: &ServiceEntry) -> Service {
         rules,
         is_proxied: _,
         proxies_local_clients,
+        is_direct_only,
         needs_agent: _,
     } = entry.settings;
     let options = Options::default()
@@ -49,7 +50,7 @@ pub fn kernel_service(entry: &ServiceEntry) -> Service {
         Algorithm::LeastConnections => service::Algorithm::LeastConnections,
         Algorithm::LeastLatency => service::Algorithm::LeastLatency,
     };
-    Service {
+    let service = Service {
         first_slot: entry.first_slot,
         slot_count: entry.slots,
         member_count: entry.members,
@@ -63,7 +64,8 @@ pub fn kernel_service(entry: &ServiceEntry) -> Service {
         id: entry.id,
         algorithm: Service::encode_algorithm(algorithm, entry.packing),
         options,
-    }
+    };
+    service.with_direct_only(is_direct_only)
 }
 
 /// Returns the settings of an adopted service. Durations and rates may be rounded. The engine's
@@ -109,6 +111,7 @@ pub(super) fn service_settings(service: &Service) -> Settings {
         }),
         is_proxied: false,
         proxies_local_clients: service.options.contains(Options::PROXY_LOCAL_CLIENTS),
+        is_direct_only: service.is_direct_only(),
         // This is in LEASE.
         needs_agent: false,
     }
@@ -247,6 +250,7 @@ mod tests {
             rules: Some(Access::Deny),
             is_proxied: false,
             proxies_local_clients: true,
+            is_direct_only: true,
             needs_agent: false,
         };
         assert_eq!(round_trip(settings), settings);

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use lb_api::Concern;
+use lb_common::policy::connect::ResetScope;
 use lb_common::tables::lease;
 use lb_common::tables::target::TargetId;
 use lb_config::{Config, Hook, Route};
 use lb_engine::host_rules::HostRules;
 use lb_engine::{Agent, KernelTables, Op, PathProbe};
 use lb_host::network::frame_socket::FrameSocket;
-use lb_host::network::host_checks::{HostChecks, MissedClients, watch_rules};
+use lb_host::network::host_checks::{ConnectHook, HostChecks, MissedClients, watch_rules};
 use lb_host::network::link_mtus::watch_link_mtus;
 use lb_host::network::lro;
 use lb_host::network::next_hops::{Callbacks, NextHopWatcher, WatchedAddresses};
@@ -123,7 +124,13 @@ impl KernelPath {
         if datapath.hook == Hook::Tc {
             lro::disable_or_watch(config, nics.clone(), events.clone());
         }
-        let rules = watch_rules(config, nics.clone(), events.clone());
+        let cgroup = datapath.cgroup.as_ref();
+        let connect_hook = match cgroup.filter(|it| it.reset_scope != ResetScope::NONE) {
+            None => ConnectHook::Absent,
+            Some(_) if installed.services.is_empty() => ConnectHook::New,
+            Some(_) => ConnectHook::Adopted,
+        };
+        let rules = watch_rules(config, connect_hook, nics.clone(), events.clone());
         let routes = Routes::watch();
         let gate = Gate::start(&datapath, config, nics.clone(), routes.clone())?;
         let closed = gate.as_ref().map(|_| datapath.reopen_typed_map("CLOSED"));

@@ -167,6 +167,7 @@ impl AgentView {
         status.uses_last_valid_file = self.uses_last_valid_file;
         status.host_concerns.clone_from(&self.host_concerns);
         status.host_concerns.extend(self.agent.path_concerns());
+        status.host_concerns.extend(self.agent.owner_concerns());
         status.resetting.clone_from(&self.resetting);
         let failed_resets = self.resetting.iter().filter_map(DrainingTarget::concern);
         status.host_concerns.extend(failed_resets);

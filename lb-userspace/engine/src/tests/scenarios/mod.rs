@@ -15,6 +15,7 @@ mod leadership;
 mod lease;
 mod logins;
 mod open_connections;
+mod owner_rules;
 mod path_check;
 mod paths;
 mod pauses;

@@ -60,8 +60,8 @@ fn host_rules(firewall: Table, ipsec: Table) -> Arc<HostRules> {
         ipsec,
         firewall: Arc::new(vec![firewall]),
         nics: [(2, nic("inner")), (3, nic("outer"))].into(),
-        failures: Vec::new(),
         is_loaded: true,
+        ..HostRules::default()
     })
 }
 

@@ -40,17 +40,41 @@ const NFT_TABLE_F_DORMANT: u32 = 1;
 pub(super) struct Ruleset {
     /// The tables that can change packets.
     pub tables: Arc<Vec<Table>>,
+    /// The chains that test the owner of a socket.
+    pub owner_tables: Arc<Vec<Table>>,
     /// Why some rules cannot be read.
     pub failures: Vec<String>,
-    /// The `tables`, by the command that has printed them.
-    by_command: BTreeMap<String, Vec<Table>>,
+    /// What each command has printed.
+    by_command: BTreeMap<String, Listing>,
+}
+
+/// The part of a [`Ruleset`] from one command.
+#[derive(Clone, Debug)]
+struct Listing {
+    tables: Vec<Table>,
+    owner_tables: Vec<Table>,
+}
+
+impl Listing {
+    fn of(mut tables: Vec<Table>) -> Self {
+        // The rules of a bridge are about frames.
+        tables.retain(|table| !table.name.starts_with("bridge "));
+        let owner_tables = tables.iter().filter_map(Table::owner_chains).collect();
+        tables.iter_mut().for_each(Table::retain_changes);
+        tables.retain(|table| !table.chains.is_empty());
+        Self {
+            tables,
+            owner_tables,
+        }
+    }
 }
 
 /// The sources of a [`Ruleset`].
 trait Host {
     /// Returns the names of the tables of nftables that are in use, such as `ip nat`.
     fn nftables(&self) -> io::Result<BTreeSet<String>>;
-    /// Returns true if iptables-legacy has tables of a family. Only root can see them.
+    /// Returns true if iptables-legacy has tables of a family. Only root and the group of a file
+    /// in `/proc` can see them, which `lb.service` sets.
     fn has_legacy_tables(&self, family: &str) -> bool;
     fn run(&self, command: &str) -> Result<String, Failure>;
 }
@@ -76,14 +100,17 @@ impl Ruleset {
         printed.extend(reader.read_iptables("ip6"));
         reader.read_nftables(&printed);
         let mut ruleset = reader.ruleset;
-        ruleset.tables = Arc::new(ruleset.by_command.values().flatten().cloned().collect());
+        let listings = || ruleset.by_command.values();
+        ruleset.tables = Arc::new(listings().flat_map(|it| it.tables.clone()).collect());
+        ruleset.owner_tables =
+            Arc::new(listings().flat_map(|it| it.owner_tables.clone()).collect());
         ruleset
     }
 }
 
 struct Reader<'a, H> {
     host: &'a H,
-    previous: BTreeMap<String, Vec<Table>>,
+    previous: BTreeMap<String, Listing>,
     ruleset: Ruleset,
 }
 
@@ -108,7 +135,7 @@ impl<H: Host> Reader<'_, H> {
                     let is_complete = iptables::is_complete(&text);
                     printed.extend(tables.iter().map(|table| (table.name.clone(), is_complete)));
                 }
-                self.add(&command, tables);
+                self.add(&command, Listing::of(tables));
             }
             Err(Failure::Missing) => {}
             // For example, it is iptables-legacy, which needs root.
@@ -117,7 +144,7 @@ impl<H: Host> Reader<'_, H> {
         if !has_read_legacy && self.host.has_legacy_tables(family) {
             let command = format!("{family}tables-legacy-save");
             match self.host.run(&command) {
-                Ok(text) => self.add(&command, iptables::parse(&text, family)),
+                Ok(text) => self.add(&command, Listing::of(iptables::parse(&text, family))),
                 Err(failure) => self.fail(&command, &failure),
             }
         }
@@ -136,18 +163,20 @@ impl<H: Host> Reader<'_, H> {
             Ok(mut tables) => {
                 // Some versions of `nft` print a wrong flag for a dormant table.
                 tables.retain(|table| names.contains(&table.name));
-                self.add(NFT, tables);
+                let mut listing = Listing::of(tables);
+                // `nft` hides the arguments of extensions, so its copy of a rule may match any server.
+                listing
+                    .owner_tables
+                    .retain(|table| printed.get(&table.name) != Some(&true));
+                self.add(NFT, listing);
             }
             Err(_) if names.iter().all(|name| printed.get(name) == Some(&true)) => {}
             Err(failure) => self.fail(NFT, &failure),
         }
     }
 
-    fn add(&mut self, command: &str, mut tables: Vec<Table>) {
-        tables.iter_mut().for_each(Table::retain_changes);
-        // The rules of a bridge are about frames.
-        tables.retain(|table| !table.chains.is_empty() && !table.name.starts_with("bridge "));
-        self.ruleset.by_command.insert(command.to_owned(), tables);
+    fn add(&mut self, command: &str, listing: Listing) {
+        self.ruleset.by_command.insert(command.to_owned(), listing);
     }
 
     fn fail(&mut self, command: &str, failure: &Failure) {

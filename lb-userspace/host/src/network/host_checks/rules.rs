@@ -11,7 +11,8 @@ use lb_api::Concern;
 use lb_config::{Config, Firewall};
 use lb_engine::Event;
 use lb_engine::host_rules::{
-    AttachedNic, Finding, HostRules, ServiceFindings, Side, Table, Treatment, describe_findings,
+    AttachedNic, Finding, HostRules, OwnerRules, ServiceFindings, Side, Table, Treatment,
+    describe_findings,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
@@ -33,38 +34,61 @@ const FIREWALL_PAUSE_FACTOR: u32 = 200;
 /// The longest pause between two reads of the firewall, as after a program that has hung.
 const FIREWALL_PAUSE_MAX: Duration = Duration::from_secs(600);
 
+/// How long a start waits for the first read of the firewall. Until that has ended, local clients
+/// connect directly and cannot wait for a server.
+const FIRST_READ_WAIT: Duration = Duration::from_secs(3);
+
+/// The state of the hook in `connect()` at the start of the agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectHook {
+    /// No program of this host can be sent directly to a server.
+    Absent,
+    /// The tables are empty.
+    New,
+    /// The tables of the previous agent say what it has found in the firewall.
+    Adopted,
+}
+
 /// Sends the rules to `events` after each change. Returns those for the first plan, which include the
 /// IPsec policies.
 pub fn watch_rules(
     config: &Config,
+    hook: ConnectHook,
     nics: NicUpdates,
     events: mpsc::Sender<Event>,
 ) -> Arc<HostRules> {
     let interfaces = config.interfaces.clone();
-    // Without a NIC, all connections are sockets of the host.
-    if interfaces.is_empty() {
-        return Arc::new(HostRules {
-            is_loaded: true,
-            ..HostRules::default()
+    // Without a NIC, all connections are sockets of the host, so only the rules for owners matter.
+    let has_nics = !interfaces.is_empty();
+    let is_obeyed = has_nics && config.firewall != Firewall::Bypass;
+    let mut firewall = match hook {
+        ConnectHook::Absent if !is_obeyed => watch::channel(Some(Ruleset::default())).1,
+        ConnectHook::Absent | ConnectHook::Adopted => watch_firewall(Duration::ZERO),
+        ConnectHook::New => watch_firewall(FIRST_READ_WAIT),
+    };
+    let read_policies = move || match has_nics {
+        true => ipsec::read_policies(),
+        false => Ok(Table::default()),
+    };
+    let collect = move |policies: &io::Result<Table>, firewall: Option<&Ruleset>| {
+        let (nics, ignored) = (nics.borrow(), Ruleset::default());
+        let obeyed = if is_obeyed { firewall } else { Some(&ignored) };
+        let mut rules = combine(policies, obeyed, &nics, &interfaces);
+        rules.owners = firewall.map(|firewall| OwnerRules {
+            tables: Arc::clone(&firewall.owner_tables),
+            can_connect_directly: hook != ConnectHook::Absent,
         });
-    }
-    let is_bypassed = config.firewall == Firewall::Bypass;
-    let (sender, mut firewall) = watch::channel(is_bypassed.then(Ruleset::default));
-    if !is_bypassed {
-        // A program that hangs must not delay the policies.
-        tokio::spawn(watch_firewall(sender));
-    }
-    let mut policies = ipsec::read_policies();
-    let first = Arc::new(combine(&policies, None, &nics.borrow(), &interfaces));
+        if firewall.is_some_and(|firewall| !firewall.owner_tables.is_empty()) {
+            rules.nics = attached_nics(&nics, &interfaces);
+        }
+        Arc::new(rules)
+    };
+    let mut policies = read_policies();
+    let first = collect(&policies, firewall.borrow().as_ref());
     tokio::spawn(async move {
         let mut reported = None;
         while !events.is_closed() {
-            let rules = Arc::new(combine(
-                &policies,
-                firewall.borrow().as_ref(),
-                &nics.borrow(),
-                &interfaces,
-            ));
+            let rules = collect(&policies, firewall.borrow().as_ref());
             if reported.as_ref() != Some(&rules) {
                 reported = Some(Arc::clone(&rules));
                 // This only fails if the main loop has ended.
@@ -74,22 +98,37 @@ pub fn watch_rules(
                 Ok(()) = firewall.changed() => {}
                 () = sleep(IPSEC_INTERVAL) => {}
             }
-            policies = ipsec::read_policies().or(policies);
+            policies = read_policies().or(policies);
         }
     });
     first
 }
 
-async fn watch_firewall(sender: watch::Sender<Option<Ruleset>>) {
-    while !sender.is_closed() {
+/// Reads the firewall from time to time, in a task of its own, because a program that hangs must not
+/// delay the policies. Blocks until the first read has ended, at most for the time of `wait`.
+fn watch_firewall(wait: Duration) -> watch::Receiver<Option<Ruleset>> {
+    let (sender, receiver) = watch::channel(None::<Ruleset>);
+    let (has_read, first_read) = std::sync::mpsc::sync_channel(1);
+    let read = move || {
         let start = Instant::now();
         let previous = sender.borrow().clone().unwrap_or_default();
-        if let Ok(ruleset) = spawn_blocking(move || previous.read_again()).await {
-            sender.send_replace(Some(ruleset));
+        sender.send(Some(previous.read_again())).ok()?;
+        // After the first read, nothing waits for this.
+        let _ = has_read.try_send(());
+        Some(start.elapsed())
+    };
+    let mut reading = spawn_blocking(read.clone());
+    tokio::spawn(async move {
+        // `None` means that the receiver is gone.
+        while let Some(duration) = reading.await.unwrap_or(Some(Duration::ZERO)) {
+            let pause = duration * FIREWALL_PAUSE_FACTOR;
+            sleep(pause.clamp(CHECK_INTERVAL, FIREWALL_PAUSE_MAX)).await;
+            reading = spawn_blocking(read.clone());
         }
-        let pause = start.elapsed() * FIREWALL_PAUSE_FACTOR;
-        sleep(pause.clamp(CHECK_INTERVAL, FIREWALL_PAUSE_MAX)).await;
-    }
+    });
+    // After a timeout, the rules arrive as an event.
+    let _ = first_read.recv_timeout(wait);
+    receiver
 }
 
 fn combine(

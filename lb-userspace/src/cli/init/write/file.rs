@@ -325,7 +325,7 @@ mod tests {
             for (name, listen) in [("write", "[fd00::100]:5000"), ("read", "[fd00::100]:5001")] {
                 let service = &config.services[name];
                 assert_eq!(service.listen.to_string(), listen);
-                assert_eq!(service.local_clients, lb_config::LocalPath::Proxy);
+                assert_eq!(service.local_clients, None);
             }
         }
     }

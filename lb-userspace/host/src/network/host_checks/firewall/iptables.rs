@@ -8,14 +8,16 @@ use lb_engine::host_rules::{Chain, Condition, Effect, Ranges, Rule, RuleKind, Ta
 use super::values::{self, rule};
 
 /// The matches that only test what their options say. Any other match is not understood.
-const KNOWN_MATCHES: [&str; 12] = [
+const KNOWN_MATCHES: [&str; 14] = [
     "addrtype",
+    "cgroup",
     "comment",
     "connmark",
     "conntrack",
     "iprange",
     "mark",
     "multiport",
+    "owner",
     "physdev",
     "policy",
     "state",
@@ -71,6 +73,7 @@ fn add_line(table: &mut Table, line: &str) {
             let chain = Chain {
                 hook: values::hook(name).filter(|_| policy != "-"),
                 is_nat: table.name.ends_with(" nat"),
+                drops_by_default: policy == "DROP",
                 rules: Vec::new(),
             };
             table.chains.insert(name.to_owned(), chain);
@@ -177,6 +180,7 @@ fn parse_test(argument: &Argument<'_>) -> Option<Test> {
             mask: parse_flags(value)?,
             value: parse_flags(argument.values.get(1)?)?,
         },
+        "--uid-owner" | "--gid-owner" | "--cgroup" | "--path" => Test::Owner,
         "--mark" => Test::Mark {
             matches_unmarked: is_zero(value),
         },
@@ -184,7 +188,7 @@ fn parse_test(argument: &Argument<'_>) -> Option<Test> {
         "--pol" => Test::Constant(value == "none"),
         // A test of the MSS only spares the connections whose segments are small enough already.
         "--mss" => Test::Constant(!argument.is_negated),
-        "--comment" | "--dir" => Test::Constant(true),
+        "--comment" | "--dir" | "--suppl-groups" => Test::Constant(true),
         "-f" | "--transparent" | "--physdev-is-bridged" => Test::Constant(false),
         _ => return None,
     })

@@ -41,6 +41,7 @@ struct Object<'a> {
     name: String,
     chain: String,
     hook: String,
+    policy: String,
     r#type: Value,
     expr: Vec<Value>,
     #[serde(borrow)]
@@ -73,6 +74,7 @@ pub(super) fn parse(text: &str, is_read_by_iptables: &dyn Fn(&str) -> bool) -> O
         let chain = table.chains.entry(object.name).or_default();
         chain.hook = values::hook(&object.hook);
         chain.is_nat = object.r#type == "nat";
+        chain.drops_by_default = object.policy == "drop";
     }
     for json in entries.iter().filter_map(|entry| entry.map) {
         let object = Object::parse(json)?;
@@ -163,6 +165,9 @@ impl RuleParser<'_> {
         self.conditions.push(Test::Unknown.into());
         for word in text.split_whitespace() {
             match word {
+                "skuid" | "skgid" | "cgroup" | "cgroupv2" => {
+                    self.conditions.push(Test::Owner.into())
+                }
                 "drop" | "reject" => self.add(Effect::Drop),
                 "snat" | "mark" | "maxseg" | "synproxy" => {
                     self.add(Effect::Change(RuleKind::Unknown))
@@ -178,6 +183,10 @@ impl RuleParser<'_> {
         let name = extension["name"].as_str().unwrap_or_default();
         let effect = match extension["type"].as_str() {
             Some("match") if name == "comment" => None,
+            Some("match") if matches!(name, "owner" | "cgroup") => {
+                self.conditions.push(Test::Owner.into());
+                None
+            }
             Some("target") => values::target_effect(name),
             kind => {
                 self.conditions.push(Test::Unknown.into());

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use lb_engine::host_rules::{AttachedNic, HostRules, Side};
+use lb_engine::host_rules::{AttachedNic, Destination, HostRules, OwnerRules, Side};
 
 use super::*;
 
@@ -333,4 +333,126 @@ fn a_huge_rule_set_hides_no_rule_and_is_not_kept() {
 fn an_endless_search_ends_in_doubt() {
     let rules = "a -j a; ".repeat(10) + "POSTROUTING -j a; POSTROUTING $SNAT";
     assert_eq!(summarize(&read_iptables("nat", &rules)), "server Unknown?");
+}
+
+/// Returns whether a rule for owners is found for the server 10.0.0.11:5432 on eth0, and for a port
+/// of the proxy on loopback.
+fn summarize_owners(ruleset: &Ruleset) -> String {
+    let rules = OwnerRules {
+        tables: Arc::clone(&ruleset.owner_tables),
+        can_connect_directly: true,
+    };
+    let destinations = [
+        ("server", [10, 0, 0, 11], Some(5432), "eth0"),
+        ("proxy", [127, 0, 0, 1], None, "lo"),
+    ];
+    let found = destinations.map(|(name, address, port, nic)| {
+        let finding = rules.find(&Destination {
+            address: address.into(),
+            port,
+            nic: Some(nic.to_owned()),
+        })?;
+        Some(format!("{name}{}", if finding.applies { "" } else { "?" }))
+    });
+    Vec::from_iter(found.into_iter().flatten()).join(", ")
+}
+
+/// Checks lines of the form `RULES => FINDINGS`, in a table whose chain OUTPUT has this `policy`.
+fn check_owners(table: &str, policy: &str, cases: &str) {
+    for case in cases.lines() {
+        let (rules, expected) = case.trim().split_once(" =>").unwrap();
+        let listing = iptables_listing(table, &rules.replace("$USER", "-m owner --uid-owner 7"));
+        let listing = listing.replace(":OUTPUT ACCEPT", &format!(":OUTPUT {policy}"));
+        let ruleset = FakeHost::default().with_iptables_nft(&listing).read();
+        assert_eq!(summarize_owners(&ruleset), expected.trim(), "{rules}");
+    }
+}
+
+#[test]
+fn a_rule_for_owners_counts_if_the_syn_may_then_be_dropped_or_marked() {
+    check_owners(
+        "filter",
+        "ACCEPT",
+        "OUTPUT $USER -j REJECT => server, proxy
+        OUTPUT -d 10.0.0.0/24 -p tcp -m tcp --dport 5432 -m owner ! --uid-owner 7 -j DROP => server
+        OUTPUT -o eth0 -m owner --gid-owner 7 --suppl-groups -j DROP => server
+        OUTPUT -o eth1 $USER -j DROP =>
+        OUTPUT -o lo -m cgroup --path user.slice -j DROP => proxy
+        OUTPUT -d 127.0.0.0/8 -p tcp -m tcp ! --dport 5000 -m cgroup --cgroup 7 -j DROP => proxy
+        OUTPUT -o lo -p tcp -m tcp --dport 6379 $USER -j DROP =>
+        OUTPUT -o lo -j ACCEPT; OUTPUT $USER -j DROP => server
+        OUTPUT -d 169.254.0.0/16 $USER -j DROP =>
+        OUTPUT -p udp $USER -j DROP =>
+        OUTPUT -m set --match-set db dst $USER -j DROP => server?, proxy?
+        OUTPUT $USER -j LOG; OUTPUT -j DROP =>
+        OUTPUT $USER -j ACCEPT; OUTPUT -m conntrack --ctstate INVALID -j DROP =>
+        OUTPUT $USER -j ACCEPT; OUTPUT -d 10.0.0.11/32 -j DROP => server
+        OUTPUT $USER -j ACCEPT; OUTPUT -d 10.0.0.11/32 -j ACCEPT; OUTPUT -j DROP => proxy
+        OUTPUT $USER -j a; a -o lo -j RETURN; a -j REJECT => server
+        OUTPUT -o eth0 -j a; a $USER -j RETURN; a -j DROP => server
+        OUTPUT -j a; a -j ACCEPT; OUTPUT $USER -j DROP =>
+        OUTPUT -j a; a -m time -j RETURN; a -j ACCEPT; OUTPUT $USER -j DROP => server?, proxy?
+        OUTPUT -g a; OUTPUT $USER -j DROP =>
+        a $USER -j DROP =>",
+    );
+    check_owners(
+        "filter",
+        "DROP",
+        "OUTPUT $USER -j ACCEPT => server, proxy
+        OUTPUT -o lo -j ACCEPT; OUTPUT -j a; a $USER -j ACCEPT => server
+        OUTPUT -p udp $USER -j ACCEPT; OUTPUT -o lo -j ACCEPT =>
+        OUTPUT $USER -j ACCEPT; OUTPUT -p tcp -j ACCEPT =>",
+    );
+    check_owners("mangle", "ACCEPT", "OUTPUT -o eth0 $USER $MARK => server");
+}
+
+#[test]
+fn the_rules_of_a_service_mesh_are_none_for_owners() {
+    // Istio, then Linkerd.
+    check_owners(
+        "nat",
+        "ACCEPT",
+        "OUTPUT -p tcp -j a; a ! -d 127.0.0.1/32 -o lo $USER -j b; a -o lo -m owner ! --uid-owner 7 -j RETURN; a $USER -j RETURN; a -j b; b -p tcp -j REDIRECT --to-ports 15001 =>
+        OUTPUT -j a; a $USER -j RETURN; a -o lo -j RETURN; a -p tcp -j REDIRECT --to-ports 4140 =>",
+    );
+    // Istio with TPROXY.
+    let rule = "OUTPUT ! -d 127.0.0.1/32 -o lo -p tcp $USER $MARK =>";
+    check_owners("mangle", "ACCEPT", rule);
+}
+
+#[test]
+fn nftables_has_several_tests_of_the_owner() {
+    let drop_if = |left: &str| {
+        format!(r#"{{"match": {{"op": "!=", "left": {left}, "right": 7}}}}, {{"drop": null}}"#)
+    };
+    let extension = r#"{"xt": {"type": "match", "name": "owner"}}, {"drop": null}"#;
+    let host = |statements: &str| {
+        FakeHost::with_table("ip nat").prints(NFT, &nft_listing("output", statements))
+    };
+    for (statements, expected) in [
+        (drop_if(r#"{"meta": {"key": "skuid"}}"#), "server, proxy"),
+        (drop_if(r#"{"meta": {"key": "skgid"}}"#), "server, proxy"),
+        (drop_if(r#"{"meta": {"key": "cgroup"}}"#), "server, proxy"),
+        (
+            drop_if(r#"{"socket": {"key": "cgroupv2"}}"#),
+            "server, proxy",
+        ),
+        (
+            drop_if(r#"{"concat": [{"meta": {"key": "skuid"}}, {"meta": {"key": "oif"}}]}"#),
+            "server?, proxy?",
+        ),
+        (drop_if(r#"{"meta": {"key": "length"}}"#), ""),
+        (
+            r#""jump { meta skuid 7 drop }""#.to_owned(),
+            "server?, proxy?",
+        ),
+        (extension.to_owned(), "server, proxy"),
+    ] {
+        let found = summarize_owners(&host(&statements).read());
+        assert_eq!(found, expected, "{statements}");
+    }
+    // Only `iptables-save` prints the ports of this rule.
+    let rule = "OUTPUT -p tcp -m multiport --dports 25,587 -m owner --uid-owner 7 -j DROP";
+    let host = host(extension).with_iptables_nft(&iptables_listing("nat", rule));
+    assert_eq!(summarize_owners(&host.read()), "");
 }

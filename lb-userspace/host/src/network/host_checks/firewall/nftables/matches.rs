@@ -32,6 +32,14 @@ pub(super) fn is_mark(expression: &Value) -> bool {
     matches!(field(expression), Some(("meta" | "ct", "mark")))
 }
 
+fn is_owner(expression: &Value) -> bool {
+    let masked = expression.get("&").map_or(expression, |it| &it[0]);
+    matches!(
+        field(masked),
+        Some(("meta", "skuid" | "skgid" | "cgroup") | ("socket", "cgroupv2"))
+    )
+}
+
 pub(super) fn is_mss(expression: &Value) -> bool {
     field(expression) == Some(("maxseg", "size"))
 }
@@ -67,9 +75,14 @@ pub(super) fn value_without_mark(expression: &Value) -> Option<u64> {
 /// Returns the conditions of a comparison.
 pub(super) fn parse_match(left: &Value, operator: &str, right: &Value) -> Vec<Condition> {
     // A field of a header also demands its protocol, even if the comparison is negated.
-    let fields = elements(left.get("concat").unwrap_or(left));
-    let mut conditions = Vec::from_iter(fields.filter_map(protocol_test).map(Condition::from));
-    conditions.push(parse_comparison(left, operator, right).unwrap_or(Test::Unknown.into()));
+    let fields = || elements(left.get("concat").unwrap_or(left));
+    let mut conditions = Vec::from_iter(fields().filter_map(protocol_test).map(Condition::from));
+    if fields().any(is_owner) {
+        conditions.push(Test::Owner.into());
+    }
+    if !is_owner(left) {
+        conditions.push(parse_comparison(left, operator, right).unwrap_or(Test::Unknown.into()));
+    }
     conditions
 }
 
