@@ -3,6 +3,7 @@
 mod faults;
 mod forwarded_for;
 mod http2;
+mod imported;
 mod operations;
 mod repeats;
 mod reuse;
