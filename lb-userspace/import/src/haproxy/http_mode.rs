@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use lb_config::{CheckKind, ForwardedFor, Mode, Route, StatusRange};
+use lb_config::{CheckKind, Mode, Route, StatusRange};
 
 use super::forwarded_for::{self, HeaderRule};
 use super::proxy::Proxy;
