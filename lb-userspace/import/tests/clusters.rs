@@ -394,11 +394,20 @@ fn rejected_checks_only_keep_the_leader_if_haproxy_would_go_on() {
     for (text, goes_on) in [
         (redis, false),
         (patroni("primary", 1, tls), true),
-        (patroni("primary", 1, &format!("{tls} verifyhost db")), false),
+        (
+            patroni("primary", 1, &format!("{tls} verifyhost db")),
+            false,
+        ),
     ] {
         for improve in [false, true] {
             let (config, result) = convert(&text, improve);
-            let limit = config.pools.values().next().unwrap().check.unchecked_timeout;
+            let limit = config
+                .pools
+                .values()
+                .next()
+                .unwrap()
+                .check
+                .unchecked_timeout;
             assert_eq!(limit == UncheckedTimeout::Off, goes_on, "{}", result.text);
         }
     }

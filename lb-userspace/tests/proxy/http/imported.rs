@@ -34,7 +34,10 @@ fn a_client_keeps_its_server_and_cannot_forge_its_address_and_no_request_is_repe
     agent.wait_for_targets(&["n1", "n2"]);
     let mut used = Vec::new();
     for status in [200, 200, 503, 421] {
-        let client = ask(&agent, "GET / HTTP/1.1\r\nx-forwarded-for: forged\r\nhost: a\r\n\r\n");
+        let client = ask(
+            &agent,
+            "GET / HTTP/1.1\r\nx-forwarded-for: forged\r\nhost: a\r\n\r\n",
+        );
         let (index, server, request) = receive(&servers);
         assert!(
             request.contains("x-forwarded-for: 127.0.0.1\r\n") && !request.contains("forged"),
