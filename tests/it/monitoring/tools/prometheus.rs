@@ -186,14 +186,15 @@ fn the_alerts_and_the_dashboard_work_with_real_metrics() {
             .replace("$__interval", "5m");
         monitoring.wait_for_result(&query);
     }
-    // All metrics that the alerts use must exist, even if no alert is active. The `lb_peer_`
-    // metrics are skipped, because they only exist in a pair of balancers.
+    // All metrics that the alerts use must exist, even if no alert is active. The skipped ones only
+    // exist in a pair of balancers, with TLS, or while the checks are rejected.
+    let skipped = ["lb_peer_", "lb_server_certificate_", "lb_pool_writes_stop_"];
     let rules = fs::read_to_string(deploy_file("prometheus/lb.rules.yml")).unwrap();
     let lines = rules.lines().filter(|line| line.contains("expr:"));
     let words = lines.flat_map(|line| line.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'));
     let names: BTreeSet<&str> = words
         .filter(|word| word.starts_with("lb_") || word.starts_with("process_"))
-        .filter(|word| !word.starts_with("lb_peer_"))
+        .filter(|word| !skipped.iter().any(|start| word.starts_with(start)))
         .collect();
     assert!(names.len() >= 10, "{names:?}");
     for name in names {

@@ -18,6 +18,7 @@ fn full_snapshot() -> Snapshot {
     let pool = &mut status.pools[0];
     (pool.has_roles, pool.term, pool.leader) = (true, Some(7), Some("n1".into()));
     (pool.leader_changes, pool.without_leader_ms) = (2, 340);
+    pool.writes_stop_in_ms = Some(90_500);
     pool.checks.add("L7OK", Duration::from_millis(2));
     pool.checks.add("L4TOUT", Duration::from_secs(60));
     pool.servers[0].lag = Some(3);
@@ -99,6 +100,7 @@ fn every_metric_has_its_value() {
         "lb_pool_leaderless_seconds_total{pool=\"p\"} 0.34",
         "lb_pool_has_leader{pool=\"p\"} 1",
         "lb_pool_term{pool=\"p\"} 7",
+        "lb_pool_writes_stop_seconds{pool=\"p\"} 90.5",
         "lb_pool_checks_total{pool=\"p\",code=\"L7OK\"} 1",
         "lb_pool_check_duration_seconds_bucket{le=\"0.0025\",pool=\"p\"} 1",
         "lb_pool_check_duration_seconds_bucket{le=\"+Inf\",pool=\"p\"} 2",
