@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::HeaderMap;
+use http::header::CONTENT_LENGTH;
 use hyper::body::{Body, Frame, SizeHint};
 use lb_config::ForwardedFor;
 use tokio::time::{Sleep, sleep};
@@ -87,11 +88,17 @@ impl Upload {
 
     /// Returns true if a server may have got enough to apply the request: the whole body, or in a call of
     /// gRPC, which can be a stream of writes, a whole message.
-    pub(crate) fn may_be_applied(&self, is_call: bool) -> bool {
-        self.0.as_ref().is_none_or(|state| {
-            let state = state.borrow();
-            state.has_ended || is_call && state.copy.as_deref().is_none_or(grpc::has_whole_message)
-        })
+    pub(crate) fn may_be_applied(&self, headers: &HeaderMap) -> bool {
+        let Some(state) = self.0.as_ref().map(|state| state.borrow()) else {
+            return true;
+        };
+        // In HTTP/2, the end of the stream can follow later, but a server of HTTP/1 behind a proxy does not
+        // wait for that.
+        let length = headers.get(CONTENT_LENGTH);
+        let length = length.and_then(|it| it.to_str().ok()?.parse().ok());
+        state.has_ended
+            || length == Some(state.taken)
+            || grpc::is_call(headers) && state.copy.as_deref().is_none_or(grpc::has_whole_message)
     }
 
     /// Returns true if the client has sent an invalid body, or only a part.

@@ -87,9 +87,7 @@ impl Message {
         // HAProxy also sends this code if its own server has closed the connection without an answer.
         let is_refused = error.reason() == Some(Reason::REFUSED_STREAM)
             && (self.kind == Kind::Read
-                || !self
-                    .upload
-                    .may_be_applied(grpc::is_call(&self.head.headers))
+                || !self.upload.may_be_applied(&self.head.headers)
                 || channel.as_deref().is_some_and(Channel::has_got_goaway));
         // h2 only reports a server's GOAWAY to the streams beyond it (RFC 9113, 8.7).
         match error.is_remote() && (error.is_go_away() || is_refused) {

@@ -360,7 +360,10 @@ fn a_refused_stream_only_proves_that_a_whole_write_was_not_applied_after_a_goawa
         nodes.next().await.succeed().await;
         assert_eq!(status(response).await, "0");
 
-        let (grpc, plain, message) = ("application/grpc", "text/plain", "\0\0\0\0\x02ab");
+        let grpc = &[("content-type", "application/grpc")][..];
+        let plain = &[("content-type", "text/plain")][..];
+        let with_length = &[plain[0], ("content-length", "7")][..];
+        let message = "\0\0\0\0\x02ab";
         for (path, content, body, is_end, is_repeated) in [
             (READ, grpc, message, true, true),
             (WRITE, grpc, message, true, false),
@@ -368,8 +371,10 @@ fn a_refused_stream_only_proves_that_a_whole_write_was_not_applied_after_a_goawa
             (WRITE, grpc, &message[..6], false, true),
             (WRITE, plain, message, true, false),
             (WRITE, plain, message, false, true),
+            (WRITE, with_length, message, false, false),
+            (WRITE, with_length, &message[..6], false, true),
         ] {
-            let (response, mut upload) = client.open(path, &[("content-type", content)]);
+            let (response, mut upload) = client.open(path, content);
             upload.send_data(body.into(), is_end).unwrap();
             let mut call = nodes.next().await;
             let received = call.request.body_mut();
