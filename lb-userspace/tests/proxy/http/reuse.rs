@@ -119,20 +119,25 @@ mod endurance {
                 .map(|it| it.parse::<usize>().unwrap()),
         );
         let (servers, agent) = cluster::<1>(TO_LEADER);
-        let is_reset = |_: &usize| {
-            let client = ask(&agent, PUT);
-            let (_, mut server, _) = receive(&servers);
-            send(&server, OK_AND_KEEP);
-            expect_status(&client, 200);
-            // The test must not use up the ports either.
-            rustix::net::sockopt::set_socket_linger(&client, Some(std::time::Duration::ZERO))
-                .unwrap();
-            drop(client);
-            let end = server.read(&mut [0]);
-            end.is_err_and(|error| error.kind() == ErrorKind::ConnectionReset)
+        // One after the other, they would be too slow for the limit of a minute.
+        let batch = 50;
+        let has_reset = |_: &usize| {
+            let clients = Vec::from_iter((0..batch).map(|_| ask(&agent, PUT)));
+            let connections = Vec::from_iter((0..batch).map(|_| receive(&servers).1));
+            for connection in &connections {
+                send(connection, OK_AND_KEEP);
+            }
+            for client in clients {
+                expect_status(&client, 200);
+                // The test must not use up the ports either.
+                rustix::net::sockopt::set_socket_linger(&client, Some(std::time::Duration::ZERO))
+                    .unwrap();
+            }
+            let mut ends = connections.iter().map(|mut it| it.read(&mut [0]));
+            ends.any(|end| end.is_err_and(|error| error.kind() == ErrorKind::ConnectionReset))
         };
         let ports = range[1] - range[0];
-        let first_reset = (0..ports / 2).find(is_reset);
+        let first_reset = (0..ports / 2).step_by(batch).find(has_reset);
         assert!(
             first_reset.is_some_and(|it| it > ports / 10),
             "{first_reset:?}"
