@@ -4,6 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
+use lb_tests::balancer::DataPath;
 use lb_tests::balancer::unit::{USER, settings};
 use lb_tests::lab::firewall;
 use lb_tests::privilege::has_requirements;
@@ -131,6 +132,14 @@ mod variants {
             assert!(wait_until(WAIT_TIMEOUT, || site.request_as(STRANGER) == Ok(1)));
             assert_eq!(site.status_has(WARNING), warns, "{key}");
         }
+    }
+
+    #[test]
+    fn without_a_kernel_program_the_status_warns() {
+        privileged!(LocalClients);
+        let builder = Site::on(DataPath::Proxy).lab(lab_with(&reject_stranger("oifname eth0")));
+        let site = builder.start();
+        assert!(wait_until(WAIT_TIMEOUT, || site.status_has(WARNING)));
     }
 
     #[test]

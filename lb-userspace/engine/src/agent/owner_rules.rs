@@ -25,6 +25,8 @@ enum Consequence {
     BypassForHeader,
     /// The file asks for direct connections, and lets the clients wait in the proxy.
     BypassInQueue,
+    /// The hook only knows the addresses in the tables, but others lead to the listener, too.
+    BypassAtOtherAddress,
 }
 
 impl Agent {
@@ -111,15 +113,9 @@ impl Agent {
         if service.local_clients == Some(LocalPath::Proxy) {
             return None;
         }
-        let is_unsteered = !rules.can_connect_directly
-            && self.config.cgroup == LocalClients::SameNetwork
-            && self.config.has_fallback(service);
+        let is_unsteered = !rules.can_connect_directly && self.serves_unsteered_clients(service);
         let consequence = if self.present_mode(service).is_proxy() || is_unsteered {
-            // The firewall sees the address of such a service, so it can have a rule of its own.
-            let listen = || on_this_host(service.listen.ip(), Some(service.listen.port()));
-            let own_rule = self.find_owner_rule(rules, listen);
-            own_rule
-                .is_none_or(|it| !it.applies)
+            self.lacks_own_rule(rules, service.listen)
                 .then_some(Consequence::BypassAtListener)?
         } else if !rules.can_connect_directly {
             return None;
@@ -135,6 +131,39 @@ impl Agent {
         Some((consequence, self.find_for_servers(rules, service)?))
     }
 
+    /// Returns the consequence for the clients that reach a listener on loopback at an address that
+    /// the hook does not know: 0.0.0.0, or 127.0.0.2 with a wildcard.
+    fn consequence_at_other_address(
+        &self,
+        rules: &OwnerRules,
+        service: &Service,
+    ) -> Option<(Consequence, OwnerFinding)> {
+        let mut listen = service.listen;
+        if service.is_wildcard && listen.ip() == Ipv4Addr::LOCALHOST {
+            listen.set_ip(Ipv4Addr::new(127, 0, 0, 2).into());
+        }
+        let is_open = listen.ip().is_loopback()
+            && rules.can_connect_directly
+            && service.local_clients != Some(LocalPath::Proxy)
+            && !self.present_mode(service).is_proxy()
+            && self.serves_unsteered_clients(service)
+            && self.lacks_own_rule(rules, listen);
+        let consequence = is_open.then_some(Consequence::BypassAtOtherAddress)?;
+        Some((consequence, self.find_for_servers(rules, service)?))
+    }
+
+    /// Returns true if the proxy steps in for a local client that the hook has left unchanged.
+    fn serves_unsteered_clients(&self, service: &Service) -> bool {
+        self.config.cgroup == LocalClients::SameNetwork && self.config.has_fallback(service)
+    }
+
+    /// Returns true unless a rule for owners certainly covers a listener. The firewall sees the
+    /// listener's address if the hook has not changed it.
+    fn lacks_own_rule(&self, rules: &OwnerRules, listen: SocketAddr) -> bool {
+        let rule = self.find_owner_rule(rules, || on_this_host(listen.ip(), Some(listen.port())));
+        rule.is_none_or(|it| !it.applies)
+    }
+
     /// Returns one message for each consequence that rules for owners have.
     pub fn owner_concerns(&self) -> Vec<Concern> {
         let rules = self.paths.rules().owners.as_ref();
@@ -143,7 +172,9 @@ impl Agent {
         };
         let mut found: BTreeMap<_, (BTreeSet<_>, BTreeSet<_>)> = BTreeMap::new();
         for service in self.config.listening_services() {
-            if let Some((consequence, finding)) = self.consequence(rules, service) {
+            let consequences = self.consequence(rules, service).into_iter();
+            let at_other_address = self.consequence_at_other_address(rules, service);
+            for (consequence, finding) in consequences.chain(at_other_address) {
                 let (services, places) = found.entry(consequence).or_default();
                 services.insert(service.name.without_address().to_string());
                 places.insert(finding.place);
@@ -197,6 +228,12 @@ impl Consequence {
                 Urgency::Soon,
                 bypass("if they have to wait for"),
                 "Remove `local_clients` from the service, so that they are refused instead.",
+            ),
+            Self::BypassAtOtherAddress => (
+                Urgency::Soon,
+                bypass("if they use an address such as 0.0.0.0 or 127.0.0.2 for"),
+                "Add such a rule for the service's port, or set `proxy_fallback = false` to \
+                 refuse these connections.",
             ),
         };
         Concern {

@@ -13,7 +13,7 @@ use lb_config::{Config, Hook, OnStop, Service, Vips};
 use lb_engine::balancer::StateFile;
 use lb_engine::host_rules::HostRules;
 use lb_engine::{Agent, Event, KernelTables, NicVips, Notice, Op, PathProbe};
-use lb_host::network::host_checks::MissedClients;
+use lb_host::network::host_checks::{ConnectHook, MissedClients, watch_rules};
 use lb_host::network::interface::Interface;
 use lb_host::network::nics::NicUpdates;
 use lb_host::network::vips::{VipManager, may_add_vips};
@@ -130,7 +130,10 @@ impl DataPaths {
 
         let start = |parts| KernelPath::start(parts, &in_kernel, proxy.reader(), surroundings);
         let (kernel, handles) = datapath.zip(tables).map(start).transpose()?.unzip();
-        let rules = handles.as_ref().map(|it| Arc::clone(&it.rules));
+        let rules = match &handles {
+            Some(handles) => Arc::clone(&handles.rules),
+            None => watch_rules(config, ConnectHook::Absent, nics.clone(), events.clone()),
+        };
         let (queue_maps, log_maps, kernel_reader) = match handles {
             Some(handles) => (Some(handles.queue), Some(handles.log), Some(handles.reader)),
             None => (None, None, None),
@@ -162,7 +165,7 @@ impl DataPaths {
             host_events: host_events.clone(),
             abandoned: AbandonedPaths::default(),
         };
-        Ok((paths, installed, rules.unwrap_or_default()))
+        Ok((paths, installed, rules))
     }
 
     /// Makes the changes on the host that the first plan of `agent` needs.

@@ -111,6 +111,27 @@ fn a_service_of_the_proxy_has_a_warning_until_a_rule_covers_its_own_address() {
 }
 
 #[test]
+fn a_wildcard_has_a_warning_while_other_loopback_addresses_lead_to_the_proxy() {
+    let wildcard = |service: &mut Service| {
+        service.listen.set_ip([127, 0, 0, 1].into());
+        service.is_wildcard = true;
+    };
+    let to_server = to_address(server_address(1).ip());
+    let mut test = TestAgent::with_leader(file(wildcard));
+    drop_for_owners(&mut test, [to_server.clone(), to_address([127, 0, 0, 1])]);
+    assert_eq!(urgencies(&test.agent), [Urgency::Note, Urgency::Soon]);
+    drop_for_owners(&mut test, [to_server.clone(), to_address([127, 0, 0, 2])]);
+    assert_eq!(urgencies(&test.agent), [Urgency::Note]);
+
+    let mut test = TestAgent::with_leader(file(|service| {
+        wildcard(service);
+        service.proxy_fallback = Some(false);
+    }));
+    drop_for_owners(&mut test, [to_server]);
+    assert_eq!(urgencies(&test.agent), [Urgency::Note]);
+}
+
+#[test]
 fn clients_that_need_a_header_keep_the_proxy_with_a_warning() {
     let mut config = file(|_| {});
     for pool in config.pools.values_mut() {

@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use lb_api::Concern;
-use lb_config::{Config, Firewall};
+use lb_config::{Config, Firewall, Hook};
 use lb_engine::Event;
 use lb_engine::host_rules::{
     AttachedNic, Finding, HostRules, OwnerRules, ServiceFindings, Side, Table, Treatment,
     describe_findings,
 };
+use rustix::thread::{CapabilitySet, capabilities};
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -58,11 +59,12 @@ pub fn watch_rules(
     events: mpsc::Sender<Event>,
 ) -> Arc<HostRules> {
     let interfaces = config.interfaces.clone();
-    // Without a NIC, all connections are sockets of the host, so only the rules for owners matter.
-    let has_nics = !interfaces.is_empty();
+    // Without a program on a NIC, all connections are sockets of the host, so only the rules for owners
+    // matter.
+    let has_nics = !interfaces.is_empty() && config.hook != Hook::None;
     let is_obeyed = has_nics && config.firewall != Firewall::Bypass;
     let mut firewall = match hook {
-        ConnectHook::Absent if !is_obeyed => watch::channel(Some(Ruleset::default())).1,
+        _ if !is_obeyed && !may_read_firewall() => watch::channel(Some(Ruleset::default())).1,
         ConnectHook::Absent | ConnectHook::Adopted => watch_firewall(Duration::ZERO),
         ConnectHook::New => watch_firewall(FIRST_READ_WAIT),
     };
@@ -102,6 +104,10 @@ pub fn watch_rules(
         }
     });
     first
+}
+
+fn may_read_firewall() -> bool {
+    capabilities(None).is_ok_and(|own| own.effective.contains(CapabilitySet::NET_ADMIN))
 }
 
 /// Reads the firewall from time to time, in a task of its own, because a program that hangs must not
