@@ -14,6 +14,8 @@ impl ServiceId {
     pub const CAPACITY: u32 = 4096;
     /// Number of services for which the maps always have room.
     pub const ROOM_MIN: u32 = 1024;
+    /// No service has this ID. In PREFIXES, it has the clients that `allow = "private"` admits.
+    pub const PRIVATE: Self = Self(u16::MAX);
 }
 
 /// The key of SERVICES: the VIP and the port that a client connects to.
@@ -92,7 +94,8 @@ impl Options {
     pub const DROP_FULL: Self = Self(2);
     /// The service has rules in PREFIXES.
     pub const HAS_RULES: Self = Self(4);
-    /// A client address without a rule is denied.
+    /// A client address without a rule is denied. Without [`Self::HAS_RULES`], this bit means
+    /// [`Self::allows_private`], because no other bit is free.
     pub const DENY_BY_DEFAULT: Self = Self(8);
     /// Position of the two bits that store how many other servers are tried if a server refuses a
     /// connection or does not answer.
@@ -106,6 +109,18 @@ impl Options {
     #[inline(always)]
     pub const fn contains(self, options: Self) -> bool {
         self.0 & options.0 == options.0
+    }
+
+    /// Returns true if the service can deny a client.
+    #[inline(always)]
+    pub const fn restricts_clients(self) -> bool {
+        self.0 & (Self::HAS_RULES.0 | Self::DENY_BY_DEFAULT.0) != 0
+    }
+
+    /// Returns true if a client address without a rule of the service needs one of [`ServiceId::PRIVATE`].
+    #[inline(always)]
+    pub const fn allows_private(self) -> bool {
+        self.0 & (Self::HAS_RULES.0 | Self::DENY_BY_DEFAULT.0) == Self::DENY_BY_DEFAULT.0
     }
 
     /// Returns the number of retries on other servers.

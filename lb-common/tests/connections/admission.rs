@@ -57,6 +57,24 @@ fn with_deny_by_default_only_allowed_addresses_connect() {
 }
 
 #[test]
+fn a_private_client_connects_unless_a_rule_of_the_service_denies_it() {
+    let mut model = Model::new(Setup::default());
+    for client in [0, 1] {
+        let source = client_key::<Ipv4>(client).source;
+        let key = (ServiceId::PRIVATE, source);
+        model.tables.rules.insert(key, Rule::ALLOW);
+    }
+    add_rule(&mut model, 1, Rule::DENY);
+    add_rule(&mut model, 2, Rule::ALLOW);
+    change_services(&mut model, |service| {
+        service.options = Options::DENY_BY_DEFAULT;
+    });
+    let reasons = [0, 1, 2, 3].map(|client| syn(&mut model, client).reason);
+    let (opened, denied) = (Reason::Opened, Reason::Denied);
+    assert_eq!(reasons, [opened, denied, opened, denied]);
+}
+
+#[test]
 fn a_source_is_rate_limited_after_its_burst() {
     let mut model = Model::new(Setup {
         source_interval: 1000,

@@ -21,7 +21,7 @@ use serde::Serialize;
 
 use super::image::ImageOptions;
 use super::run::interface;
-use super::{ConfigFile, Failure, client, default_socket, print_json};
+use super::{ConfigFile, Failure, client, default_socket, print_json, private_clients};
 
 /// The arguments of `lb check`.
 #[derive(Debug, clap::Args)]
@@ -42,10 +42,10 @@ pub(super) struct Arguments {
     #[arg(long)]
     host: bool,
     /// Check whether this program could replace the agent with this process ID: its file, the host,
-    /// the ports of the services, and the logins. The packages do this before an upgrade restarts it
+    /// the ports and the clients of the services, and the logins. The packages do this before an upgrade restarts it
     #[arg(long, value_name = "PID", conflicts_with_all = ["file", "config", "haproxy_config", "interface", "host", "offline", "print", "json"])]
     restart: Option<u32>,
-    /// Do not ask the servers whether the login has its grants
+    /// Do not look up the servers' names, or ask the servers whether the login has its grants
     #[arg(long)]
     offline: bool,
     /// Print the configuration with all defaults
@@ -140,7 +140,10 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
         None => Config::load(file),
     };
     let mut result = match loaded {
-        Ok(config) if arguments.print => {
+        Ok(mut config) if arguments.print => {
+            if !arguments.offline {
+                private_clients::look_up_servers(&mut config)?;
+            }
             write!(out, "{config}")?;
             return Ok(out.flush()?);
         }
@@ -242,6 +245,10 @@ fn check(
     if !arguments.interface.is_empty() {
         config.interfaces.clone_from(&arguments.interface);
     }
+    let assumed_private = match arguments.offline {
+        true => None,
+        false => private_clients::look_up_servers(&mut config)?,
+    };
     let mut errors = Vec::new();
     let read_files = || {
         let problems = named_files::check(&config).into_iter();
@@ -249,6 +256,7 @@ fn check(
     };
     let files = read_files().into_iter().map(Finding::without_position);
     let mut warnings = Vec::from_iter(config.suspicious_ports().map(Finding::without_position));
+    warnings.extend(assumed_private.map(Finding::without_position));
     if let Some(features) = features {
         let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
         let missing = runtime.block_on(missing_on_host(&config, features));

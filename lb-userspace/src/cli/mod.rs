@@ -24,6 +24,7 @@ mod incidents;
 mod init;
 mod pages;
 mod pause;
+mod private_clients;
 mod ready;
 mod rebalance;
 mod report;

@@ -20,9 +20,10 @@ use lb_host::network::host_checks::predict_rule_concerns;
 use lb_host::network::nics::Nics;
 use lb_kernel::load::{Features, missing_on_host};
 use lb_shell::agent::{host_network, named_files, ports};
+use lb_shell::operator::admin::SOCKET_NAME;
 use tokio::time::sleep;
 
-use super::{Arguments, Command, Failure, run};
+use super::{Arguments, Command, Failure, private_clients, run};
 
 /// Time for all servers together. A server that has not answered by then passes.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
@@ -41,12 +42,20 @@ pub(super) fn execute(pid: u32, out: &mut dyn Write) -> Result<(), Failure> {
     let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
     let no_hosts = ResolvedHosts::new();
     runtime.block_on(options.resolver.resolve_config(&mut config, &no_hosts));
-    let hosts = config.host_servers();
-    let hosts = hosts.map(|servers| (servers.host.clone(), servers.addresses.clone()));
-    let config = config.resolve_hosts(&hosts.collect());
+    let hosts = private_clients::addresses_of_names(&config);
+    config.open_public_pools(&hosts);
+    let config = config.resolve_hosts(&hosts);
+    let socket = options.run_dir.join(SOCKET_NAME);
     let files = named_files::check(&config).into_iter();
     let mut problems = Vec::from_iter(files.map(|(_, problem)| problem));
-    problems.extend(runtime.block_on(check_host(&config, &features, pid))?);
+    let nics = runtime.block_on(Nics::read()).unwrap_or_default();
+    let addresses = host_network::addresses(&nics, &config.interfaces);
+    let missing = runtime.block_on(missing_on_host(&config, &features));
+    problems.extend(missing.iter().map(ToString::to_string));
+    let expanded = config.clone().expand_wildcards(&addresses);
+    problems.extend(runtime.block_on(check_listeners(&expanded, &nics, pid))?);
+    let expanded = expanded.expand_private(&addresses);
+    problems.extend(private_clients::find_refused(&expanded, &socket));
     problems.extend(runtime.block_on(find_cleartext_logins(&config)));
     // A lookup of a name may still be running.
     runtime.shutdown_background();
@@ -85,20 +94,11 @@ fn unreadable(file: PathBuf) -> impl FnOnce(std::io::Error) -> Failure {
 }
 
 /// Returns what keeps the services of `config` from serving on this host.
-async fn check_host(
-    config: &Config,
-    features: &Features,
-    pid: u32,
-) -> Result<Vec<String>, Failure> {
-    let missing = missing_on_host(config, features).await;
-    let mut problems = Vec::from_iter(missing.iter().map(ToString::to_string));
-    let nics = Nics::read().await.unwrap_or_default();
-    let addresses = host_network::addresses(&nics, &config.interfaces);
-    let config = config.clone().expand_wildcards(&addresses);
-    problems.extend(config.check_wildcard_loops().err());
-    let conflicts = ports::find_conflicts_after(&config, pid);
+async fn check_listeners(config: &Config, nics: &Nics, pid: u32) -> Result<Vec<String>, Failure> {
+    let mut problems = Vec::from_iter(config.check_wildcard_loops().err());
+    let conflicts = ports::find_conflicts_after(config, pid);
     problems.extend(conflicts.map_err(unreadable(process_file(pid, "fd")))?);
-    let concerns = predict_rule_concerns(&config, &nics).await.into_iter();
+    let concerns = predict_rule_concerns(config, nics).await.into_iter();
     let refusals = concerns.filter(|concern| concern.urgency == Urgency::Now);
     problems.extend(refusals.map(|it| format!("{} {}", it.what, it.mend)));
     Ok(problems)

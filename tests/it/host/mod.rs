@@ -15,6 +15,7 @@ pub mod path_check;
 mod pid_namespace;
 mod pins;
 mod predecessors;
+mod private_clients;
 mod resources;
 mod routes;
 mod rules;

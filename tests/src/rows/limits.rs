@@ -5,7 +5,7 @@ use lb_common::tables::Affinity;
 use lb_common::tables::flow::{Progress, Tick};
 use lb_common::tables::limit::SourceState;
 use lb_common::tables::packed::Packing;
-use lb_common::tables::service::{Algorithm, Options, Rule, Service, SourceKey};
+use lb_common::tables::service::{Algorithm, Options, Rule, Service, ServiceId, SourceKey};
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::addr::Ipv4;
@@ -195,7 +195,28 @@ fn rules() -> Vec<Row> {
         tables
     };
     let deny_by_default = Options::HAS_RULES.with(Options::DENY_BY_DEFAULT, true);
+    let with_private = |source, options: Options| {
+        let mut tables = TableState::new().service(|service| service.options = options);
+        let key = (ServiceId::PRIVATE, Ipv4::map_address(source));
+        tables.rules.insert(key, Rule::ALLOW);
+        tables
+    };
     vec![
+        opens(
+            "a private client is accepted if the service allows those",
+            with_private(CLIENT.0, Options::DENY_BY_DEFAULT),
+            TableState::new().opened(),
+        ),
+        dropped(
+            "a public client is dropped if the service allows private ones",
+            with_private(OTHER_CLIENT, Options::DENY_BY_DEFAULT),
+            Reason::Denied,
+        ),
+        dropped(
+            "a private client is dropped if only another service allows those",
+            with_private(CLIENT.0, deny_by_default),
+            Reason::Denied,
+        ),
         dropped(
             "a SYN of a denied client is dropped",
             with_rule(CLIENT.0, Rule::DENY, Options::HAS_RULES),

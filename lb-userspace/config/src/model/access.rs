@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer};
 use super::Access;
 
 /// The networks that the internet does not route: RFC 1918, RFC 6598, RFC 4193, link-local and loopback.
-static PRIVATE_NETWORKS: LazyLock<[IpNet; 9]> = LazyLock::new(|| {
+pub(crate) static PRIVATE_NETWORKS: LazyLock<[IpNet; 9]> = LazyLock::new(|| {
     let networks = [
         "10.0.0.0/8",
         "172.16.0.0/12",
@@ -26,44 +26,34 @@ static PRIVATE_NETWORKS: LazyLock<[IpNet; 9]> = LazyLock::new(|| {
 });
 
 /// The access rules of a service.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Eq)]
 pub struct AccessRules {
     /// The longest matching prefix decides. All prefixes have the address family of the service.
     pub prefixes: BTreeMap<IpNet, Access>,
-    /// True if `allow` has the word `private`. `Config::expand_private` adds its prefixes.
+    /// True if a client without a matching prefix must be one of `Config::private_clients`.
     pub allows_private: bool,
+    /// True if `allows_private` is not from the file, but the default for private servers.
+    pub is_default: bool,
+}
+
+/// A file that states the default has the same rules.
+impl PartialEq for AccessRules {
+    fn eq(&self, other: &Self) -> bool {
+        self.prefixes == other.prefixes && self.allows_private == other.allows_private
+    }
 }
 
 impl AccessRules {
     /// The word in `allow` for the private networks, and the addresses of the host and its services.
     pub const PRIVATE: &str = "private";
 
-    /// The most prefixes that a listener needs for that word: the networks, and its own address.
-    pub(crate) const PRIVATE_COUNT: usize = 7;
+    /// The word in `allow` for all clients.
+    pub const ALL: &str = "all";
 
     /// Returns true if the address is in a private network.
     pub fn is_private(address: IpAddr) -> bool {
         let address = address.to_canonical();
         PRIVATE_NETWORKS.iter().any(|it| it.contains(&address))
-    }
-
-    /// Allows the private networks and `own_addresses`, as far as they have the family of `listen`. A
-    /// prefix in `deny` stays denied.
-    pub(crate) fn add_private(
-        &mut self,
-        listen: IpAddr,
-        own_addresses: impl Iterator<Item = IpAddr>,
-    ) {
-        let public = own_addresses.filter(|&address| !Self::is_private(address));
-        for prefix in PRIVATE_NETWORKS
-            .iter()
-            .copied()
-            .chain(public.map(IpNet::from))
-        {
-            if prefix.addr().is_ipv4() == listen.is_ipv4() {
-                self.prefixes.entry(prefix).or_insert(Access::Allow);
-            }
-        }
     }
 
     /// Returns the access of clients that match no rule: denied if any rule allows clients, else

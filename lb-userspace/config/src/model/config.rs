@@ -1,10 +1,11 @@
 //! The whole configuration, and the settings that apply to all services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use optfield::optfield;
 use serde::Serialize;
 
@@ -23,6 +24,9 @@ pub struct Config {
     /// True if the agent has selected `interfaces`, so the file excludes no interface.
     #[serde(skip)]
     pub has_default_interfaces: bool,
+    /// The clients that `allow = "private"` admits, after [`Config::expand_private`].
+    #[serde(skip)]
+    pub private_clients: BTreeSet<IpNet>,
     /// The processes on this host that are balanced in `connect()`.
     #[serde(serialize_with = "print::cgroup")]
     pub cgroup: LocalClients,

@@ -3,7 +3,7 @@
 //! A field declares its key, for all programs that write a file. `optfield` derives types such as
 //! [`ServiceKeys`], in which each field is optional, for files that leave the other keys out.
 
-mod access;
+pub(crate) mod access;
 pub(crate) mod check;
 pub(crate) mod condition;
 pub(crate) mod config;

@@ -285,8 +285,7 @@ impl ParsedFile<'_> {
             let count =
                 |parsed: &ParsedPool| parsed.pool.servers.len() + parsed.pool.host_servers.len();
             targets += (self.pool_of(service).map_or(0, count) * listener_count) as u64;
-            let private = usize::from(service.allows_private) * crate::AccessRules::PRIVATE_COUNT;
-            rules += (private + service.rules.len() + service.accept_proxy.len()) * listener_count;
+            rules += (service.rules.len() + service.accept_proxy.len()) * listener_count;
             // Target ID 0 is reserved.
             let limits = [
                 ("services", services, ServiceId::CAPACITY),

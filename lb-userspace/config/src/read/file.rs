@@ -262,6 +262,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     Some(Config {
         interfaces,
         has_default_interfaces: false,
+        private_clients: BTreeSet::new(),
         cgroup: parsed.cgroup.clone(),
         hook: hook.unwrap_or_default(),
         firewall,

@@ -6,7 +6,7 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv6Net};
 use toml::Spanned;
 use toml::de::DeValue;
 
@@ -55,7 +55,6 @@ pub(super) struct ParsedService {
     pub(super) proxies_other_family: bool,
     /// The prefixes of `allow`, then those of `deny`, each in the order of the file.
     pub(super) rules: Vec<(Spanned<IpNet>, Access)>,
-    pub(super) allows_private: bool,
     pub(super) accept_proxy: Vec<Spanned<IpNet>>,
     /// One service per listener. Empty if a required key is missing.
     pub(super) services: Vec<Service>,
@@ -100,7 +99,8 @@ pub(super) fn read(
     let retries = fields.read("retries", value::number(0..=Service::RETRIES));
     let source = fields.table("source", format!("source of service \"{name}\""));
     let source = source.map(|source| read_source(source));
-    let (rules, allows_private) = read_rules(&mut fields);
+    let is_ipv6 = listen.first().is_some_and(|it| it.get_ref().is_ipv6());
+    let (rules, word) = read_rules(&mut fields, is_ipv6);
     let accept_proxy = fields.read_list("accept_proxy", value::prefix);
     let on_change = fields.read("on_change", value::word);
     let on_down = fields.read("on_down", value::word).flatten();
@@ -115,6 +115,8 @@ pub(super) fn read(
     let has_max_lag = role.is_some_and(|role| role.max_lag.is_some());
     let has_own_max_lag = has_max_lag && parsed_pool.is_some_and(|parsed| parsed.has_own_max_lag);
     let has_sessions = parsed_pool.is_some_and(|parsed| parsed.pool.sessions.is_some());
+    let names_clients = word.is_some() || !rules.is_empty() || !accept_proxy.is_empty();
+    let hides_servers = !names_clients && parsed_pool.is_some_and(has_private_cluster);
     let reads = http.reads.as_ref().map(|route| *route.get_ref());
     let services = listen.iter().enumerate().filter_map(|(index, listen)| {
         let listen = *listen.get_ref();
@@ -124,6 +126,8 @@ pub(super) fn read(
         let mut servers = parsed_pool.iter().flat_map(|parsed| &parsed.pool.servers);
         let is_proxied = proxies_other_family
             && servers.any(|server| server.address.is_ipv4() != listen.is_ipv4());
+        // A VIP is the operator's choice, but a wildcard also has the host's public addresses.
+        let is_default = hides_servers && listen.ip().is_unspecified();
         Some(Service {
             name: listen::listener_name(&name, index),
             listen,
@@ -160,7 +164,8 @@ pub(super) fn read(
                 prefixes: rules
                     .map(|(prefix, access)| (*prefix.get_ref(), *access))
                     .collect(),
-                allows_private,
+                allows_private: is_default || word == Some(Clients::Private),
+                is_default,
             },
             accept_proxy: accept_proxy
                 .iter()
@@ -198,7 +203,6 @@ pub(super) fn read(
         mode,
         proxies_other_family,
         rules,
-        allows_private,
         accept_proxy,
     }
 }
@@ -333,19 +337,38 @@ fn read_source(mut fields: Fields<'_>) -> SourceLimits {
     }
 }
 
-/// Returns the prefixes of `allow` and `deny`, and whether `allow` has the word `private`.
-fn read_rules(fields: &mut Fields<'_>) -> (Vec<(Spanned<IpNet>, Access)>, bool) {
-    let mut allows_private = false;
+/// Returns true for the pool of a system whose addresses in the file are all private. For its host
+/// names, see `Config::open_public_pools`. Pods are private even if their clients are not.
+fn has_private_cluster(parsed: &ParsedPool) -> bool {
+    let mut addresses = parsed.pool.servers.iter().map(|it| it.address.ip());
+    parsed.has_system && parsed.pool.kubernetes.is_none() && addresses.all(AccessRules::is_private)
+}
+
+/// An entry of `allow` or `deny`. A later variant includes the earlier ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Clients {
+    Network(IpNet),
+    Private,
+    All,
+}
+
+/// Returns the prefixes of `allow` and `deny`, and the widest word in `allow`.
+fn read_rules(
+    fields: &mut Fields<'_>,
+    is_ipv6: bool,
+) -> (Vec<(Spanned<IpNet>, Access)>, Option<Clients>) {
+    let mut word = None;
     let mut rules: Vec<(Spanned<IpNet>, Access)> = Vec::new();
     let mut seen: BTreeMap<IpNet, Access> = BTreeMap::new();
     for (key, access) in [("allow", Access::Allow), ("deny", Access::Deny)] {
-        let parse = |value: &DeValue<'_>| match value.as_str() {
-            Some(AccessRules::PRIVATE) if access == Access::Allow => Ok(None),
-            _ => value::prefix(value).map(Some),
+        let parse = |value: &DeValue<'_>| match (value.as_str(), access) {
+            (Some(AccessRules::PRIVATE), Access::Allow) => Ok(Clients::Private),
+            (Some(AccessRules::ALL), Access::Allow) => Ok(Clients::All),
+            _ => value::prefix(value).map(Clients::Network),
         };
         for entry in fields.read_list(key, parse) {
-            let Some(prefix) = *entry.get_ref() else {
-                allows_private = true;
+            let Clients::Network(prefix) = *entry.get_ref() else {
+                word = word.max(Some(entry.into_inner()));
                 continue;
             };
             let prefix = Spanned::new(entry.span(), prefix);
@@ -361,5 +384,15 @@ fn read_rules(fields: &mut Fields<'_>) -> (Vec<(Spanned<IpNet>, Access)>, bool) 
             rules.push((prefix, access));
         }
     }
-    (rules, allows_private)
+    // Without a network in `allow`, clients that match no rule connect anyway, so "all" takes no rule.
+    if let (Some(Clients::All), Some((first, Access::Allow))) = (word, rules.first()) {
+        let all = match is_ipv6 {
+            true => IpNet::V6(Ipv6Net::default()),
+            false => IpNet::default(),
+        };
+        if !seen.contains_key(&all) {
+            rules.push((Spanned::new(first.span(), all), Access::Allow));
+        }
+    }
+    (rules, word)
 }

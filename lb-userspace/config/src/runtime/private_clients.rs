@@ -1,48 +1,103 @@
-//! Replaces `allow = "private"` by prefixes, which depend on the addresses of the host.
+//! The parts of `allow = "private"` that depend on the addresses of the host and of the servers' names.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
+use crate::model::access::PRIVATE_NETWORKS;
 use crate::model::service::RULES_MAX;
-use crate::model::{AccessRules, Config, Service};
+use crate::model::{Access, AccessRules, Config, Host, ResolvedAddresses, ResolvedHosts, Service};
+
+/// So many of the host's public addresses are admitted even if the file uses all rules. The kernel's
+/// table has room for twice [`RULES_MAX`].
+const OWN_ADDRESSES_MIN: usize = 32;
 
 impl Config {
-    /// Returns the configuration with the prefixes for each `allow = "private"`. Programs on this host
-    /// can have one of its `addresses` as their source, or the address of a service. The wildcards must
-    /// be expanded.
+    /// Removes the default of `allow` from the services whose pool has a name with a public address.
+    pub fn open_public_pools(&mut self, hosts: &ResolvedHosts) {
+        for service in self.services.values_mut().filter(|it| it.rules.is_default) {
+            let pool = self.pools.get(&service.pool);
+            let names = pool.into_iter().flat_map(|pool| &pool.host_servers);
+            if names.filter_map(|it| hosts.get(&it.host)).any(has_public) {
+                service.rules = AccessRules::default();
+            }
+        }
+    }
+
+    /// Returns a warning and its fix if the default of `allow` has taken a name for private that has
+    /// no address, or a public one by now.
+    pub fn describe_assumed_private(&self) -> Option<(String, &'static str)> {
+        let defaults = self.services.values().filter(|it| it.rules.is_default);
+        let pools = BTreeSet::from_iter(defaults.map(|it| &it.pool));
+        let names = pools.into_iter().filter_map(|pool| self.pools.get(pool));
+        let names = names.flat_map(|pool| &pool.host_servers);
+        let names = names.filter(|it| it.addresses.is_empty() || has_public(&it.addresses));
+        let names = BTreeSet::<&Host>::from_iter(names.map(|it| &it.host));
+        let names = Vec::from_iter(names.iter().map(ToString::to_string)).join(", ");
+        let warning = format!(
+            "Services without `allow` only admit private clients, because these servers counted as \
+             private when the file was loaded: {names}."
+        );
+        let fix = "Add `allow = \"private\"` or `allow = \"all\"` to their services.";
+        (!names.is_empty()).then_some((warning, fix))
+    }
+
+    /// Returns the configuration with [`Config::private_clients`]. Programs on this host can have one
+    /// of its `addresses` as their source, or the address of a service. The wildcards must be expanded.
     #[must_use]
     pub fn expand_private(mut self, addresses: &[IpAddr]) -> Self {
         let services = self.services.values();
-        let count = services
-            .clone()
-            .filter(|it| it.rules.allows_private)
-            .count();
-        if count == 0 {
+        let private = services.clone().filter(|it| it.rules.allows_private);
+        if private.clone().next().is_none() {
             return self;
         }
         let used: usize = services.clone().map(|it| it.rules.prefixes.len()).sum();
-        let room =
-            (RULES_MAX.saturating_sub(used) / count).saturating_sub(AccessRules::PRIVATE_COUNT);
-        let own = addresses
-            .iter()
-            .copied()
-            .chain(services.map(|it| it.listen.ip()));
-        let public = BTreeSet::from_iter(own.filter(|&it| !AccessRules::is_private(it)));
-        for Service { listen, rules, .. } in self.services.values_mut() {
-            if rules.allows_private {
-                let others = public.iter().filter(|it| it.is_ipv4() == listen.is_ipv4());
-                // A local client usually has the address to which it connects, so that one always fits.
-                rules.add_private(listen.ip(), others.copied().take(room).chain([listen.ip()]));
+        let room = RULES_MAX.saturating_sub(used).max(OWN_ADDRESSES_MIN);
+        // A local client usually has the address to which it connects, so those come first.
+        let own = private
+            .map(|it| it.listen.ip())
+            .chain(addresses.iter().copied());
+        let own = own.chain(services.map(|it| it.listen.ip()));
+        let mut clients = BTreeSet::from(*PRIVATE_NETWORKS);
+        for address in own.filter(|&it| !AccessRules::is_private(it)) {
+            if clients.len() < room {
+                clients.insert(address.into());
             }
         }
+        for Service { rules, .. } in self.services.values_mut() {
+            if rules.allows_private {
+                remove_wider_denials(rules, &clients);
+            }
+        }
+        self.private_clients = clients;
         self
     }
+}
+
+fn has_public(addresses: &ResolvedAddresses) -> bool {
+    addresses
+        .iter()
+        .any(|(_, it)| !AccessRules::is_private(it.ip()))
+}
+
+/// The longest prefix must decide, but the data path tries the rules of a service before the `private`
+/// clients. So this removes a denial such as 0.0.0.0/0, whose other clients are denied by default.
+fn remove_wider_denials(rules: &mut AccessRules, private: &BTreeSet<IpNet>) {
+    let allowed = rules
+        .prefixes
+        .iter()
+        .filter(|(_, it)| **it == Access::Allow);
+    let allowed = Vec::from_iter(allowed.map(|(&prefix, _)| prefix));
+    rules.prefixes.retain(|prefix, _| {
+        allowed.iter().any(|it| it.contains(prefix))
+            || !private.iter().any(|it| it != prefix && prefix.contains(it))
+    });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Access;
 
     fn expand(services: &str, addresses: &[IpAddr]) -> Config {
         let config = Config::parse(&format!("pool.p.server = '10.0.0.1:80'\n{services}")).unwrap();
@@ -53,24 +108,25 @@ mod tests {
         config.expand_wildcards(addresses).expand_private(addresses)
     }
 
+    fn allows(config: &Config, service: &str, client: &str) -> bool {
+        let client: IpAddr = client.parse().unwrap();
+        let rules = &config.services[service].rules;
+        let mut matching = rules.prefixes.iter().filter(|it| it.0.contains(&client));
+        let is_private = config.private_clients.iter().any(|it| it.contains(&client));
+        match matching.next_back() {
+            Some((_, &access)) => access == Access::Allow,
+            None if rules.allows_private => is_private,
+            None => rules.default_access() != Some(Access::Deny),
+        }
+    }
+
     #[test]
     fn private_clients_and_this_host_are_allowed() {
         let config = expand(
-            "service.s = { listen = '10.0.0.9:1', pool = 'p', allow = ['private', '192.0.2.0/24'], deny = '100.64.0.0/10' }
+            "service.s = { listen = '10.0.0.9:1', pool = 'p', allow = ['private', '192.0.2.0/24'], deny = ['100.64.0.0/10', '0.0.0.0/0'] }
              service.t = { listen = '198.51.100.9:1', pool = 'p' }",
             &["203.0.113.1", "2001:db8::1"].map(|it| it.parse().unwrap()),
         );
-        let rules = &config.services["s"].rules;
-        assert!(rules.prefixes.keys().all(|it| it.addr().is_ipv4()));
-        let allows = |client: &str| {
-            let client: IpAddr = client.parse().unwrap();
-            let mut matching = rules.prefixes.iter().filter(|it| it.0.contains(&client));
-            matching
-                .next_back()
-                .map(|it| *it.1)
-                .or(rules.default_access())
-                == Some(Access::Allow)
-        };
         for client in [
             "10.1.2.3",
             "172.17.0.2",
@@ -79,22 +135,78 @@ mod tests {
             "203.0.113.1",
             "198.51.100.9",
         ] {
-            assert!(allows(client), "{client}");
+            assert!(allows(&config, "s", client), "{client}");
         }
         for client in ["203.0.113.2", "172.32.0.1", "100.64.0.1"] {
-            assert!(!allows(client), "{client}");
+            assert!(!allows(&config, "s", client), "{client}");
         }
         assert_eq!(config.services["t"].rules, AccessRules::default());
     }
 
     #[test]
+    fn all_admits_each_client_that_is_not_denied() {
+        let config = expand(
+            "service.s = { listen = '*:1', pool = 'p', allow = ['private', 'all', '10.1.0.0/16'], deny = '10.0.0.0/8' }
+             service.t = { listen = '*:2', pool = 'p', allow = 'all' }",
+            &[],
+        );
+        let clients = ["203.0.113.2", "10.1.0.1", "10.2.0.1"];
+        assert_eq!(
+            clients.map(|it| allows(&config, "s", it)),
+            [true, true, false]
+        );
+        assert_eq!(config.services["t"].rules, AccessRules::default());
+    }
+
+    #[test]
     fn the_rules_for_many_addresses_fit_the_table() {
-        let addresses = Vec::from_iter((1..=200).map(|last| IpAddr::from([203, 0, 113, last])));
-        let services = (1..=5).map(|port| {
-            format!("service.s{port} = {{ listen = '*:{port}', pool = 'p', allow = 'private' }}\n")
-        });
-        let config = expand(&String::from_iter(services), &addresses);
-        let services = config.services.values();
-        assert!(services.map(|it| it.rules.prefixes.len()).sum::<usize>() <= RULES_MAX);
+        let addresses = Vec::from_iter((0..2000).map(|it| IpAddr::V4((0xc612_0000 + it).into())));
+        let config = expand(
+            "service.s = { listen = '203.0.113.1:1', pool = 'p', allow = 'private' }",
+            &addresses,
+        );
+        assert_eq!(config.private_clients.len(), RULES_MAX);
+        assert!(allows(&config, "s", "203.0.113.1"));
+    }
+
+    #[test]
+    fn only_a_wildcard_before_a_private_cluster_is_private_by_default() {
+        let cluster = "system = 'raft', server = '10.0.0.1:80'";
+        let wildcard = "listen = '*:1', route = 'leader'";
+        for (pool, service, expected) in [
+            (cluster, wildcard, true),
+            ("system = 'raft', server = '[fd00::1]:80'", wildcard, true),
+            ("system = 'raft', server = 'db.example:80'", wildcard, true),
+            (
+                "system = 'raft', server = ['10.0.0.1:80', '203.0.113.1:80']",
+                wildcard,
+                false,
+            ),
+            (
+                "system = 'raft', kubernetes = { service = 'db' }",
+                wildcard,
+                false,
+            ),
+            ("server = '10.0.0.1:80'", "listen = '*:1'", false),
+            (cluster, "listen = '203.0.113.9:1', route = 'leader'", false),
+            (cluster, &format!("{wildcard}, allow = 'all'"), false),
+            (cluster, &format!("{wildcard}, deny = '10.9.0.0/16'"), false),
+            (
+                cluster,
+                &format!("{wildcard}, mode = 'proxy', accept_proxy = '10.9.0.0/16'"),
+                false,
+            ),
+        ] {
+            let text = format!("pool.p = {{ {pool} }}\nservice.s = {{ pool = 'p', {service} }}");
+            let config = Config::parse(&text).unwrap();
+            assert_eq!(
+                config.services["s"].rules.allows_private, expected,
+                "{text}"
+            );
+            let printed = Config::parse(&config.to_string()).unwrap();
+            assert_eq!(printed.services["s"].rules, config.services["s"].rules);
+            let warning = config.describe_assumed_private();
+            assert_eq!(warning.is_some(), pool.contains("db.example"), "{text}");
+        }
     }
 }

@@ -8,8 +8,7 @@ use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 
 use crate::base::name::ServiceName;
-use crate::model::service::RULES_MAX;
-use crate::model::{AccessRules, Config, LocalClients, Service};
+use crate::model::{Config, LocalClients, Service};
 
 /// Maximum number of addresses of each family. A node of Kubernetes can have thousands.
 const WILDCARD_ADDRESSES_MAX: usize = lb_common::tables::siblings::SIBLINGS_MAX as usize - 1;
@@ -88,11 +87,7 @@ impl Config {
             };
             (capacity as usize).saturating_sub(sum(false)) / sum(true).max(1)
         };
-        let private_rules =
-            |it: &Service| usize::from(it.rules.allows_private) * AccessRules::PRIVATE_COUNT;
-        let for_private = room(RULES_MAX as u32, &private_rules);
         let room = room(ServiceId::CAPACITY, &|_| 1).min(room(TargetId::CAPACITY / 2, &servers));
-        let room = room.min(for_private);
         room.saturating_sub(1).clamp(1, WILDCARD_ADDRESSES_MAX)
     }
 

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
+use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
-use lb_config::{Config, PoolName, Service, ServiceName, slot_count};
+use lb_config::{Access, Config, PoolName, Service, ServiceName, slot_count};
 
 use crate::action::{Action, Notice};
 use crate::agent::services::Services;
@@ -147,13 +149,27 @@ impl Planner {
         let mut installed_services = installed.services.keys();
         let has_removed_service =
             installed_services.any(|listen| services.name_at(listen).is_none());
-        if specs.is_empty() && unused.is_empty() && !has_removed_service {
+        let private_rules = config.private_clients.iter();
+        let private_rules = private_rules.map(|&prefix| (ServiceId::PRIVATE, prefix));
+        // No ID is higher, and the default network comes before all others.
+        let installed_rules = installed
+            .rules
+            .range((ServiceId::PRIVATE, IpNet::default())..);
+        let has_private_rules = installed_rules
+            .map(|(&rule, _)| rule)
+            .eq(private_rules.clone());
+        if specs.is_empty() && unused.is_empty() && !has_removed_service && has_private_rules {
             return TableChange::default();
         }
         let records = services.records().iter();
         let previous_ids = records.map(|(&id, record)| (record.listen, id)).collect();
         let half_lengths = slot_count::half_lengths(config);
-        let change = desired::build_tables(installed, &previous_ids, &half_lengths, &specs, unused);
+        let mut change =
+            desired::build_tables(installed, &previous_ids, &half_lengths, &specs, unused);
+        change
+            .desired
+            .rules
+            .extend(private_rules.map(|rule| (rule, Access::Allow)));
         let without_room = change.without_room.iter();
         for &(listen, server) in without_room.filter(|entry| !self.without_room.contains(entry)) {
             if let Some(service) = services.name_at(&listen).cloned() {

@@ -112,6 +112,7 @@ impl Agent {
                 retries: service.retries,
                 source: service.source,
                 rules: service.rules.default_access().or(allow_others),
+                allows_private: service.rules.allows_private,
                 is_proxied: mode == Mode::Proxy,
                 proxies_local_clients: self.config.local_path(service) == LocalPath::Proxy,
                 is_direct_only: self.is_direct_only(service),

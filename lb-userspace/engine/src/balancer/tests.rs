@@ -223,3 +223,59 @@ fn the_next_agent_loads_saved_pauses() {
     .unwrap();
     assert_eq!(host.files, Files::new());
 }
+
+/// Returns a file with `count` services on all addresses, for one server of a system.
+fn wildcard_file(server: &str, count: u16) -> String {
+    let services = (1..=count).map(|port| {
+        format!("service.s{port} = {{ listen = '*:{port}', pool = 'p', route = 'leader', mode = 'proxy' }}\n")
+    });
+    let services = String::from_iter(services);
+    format!("hook = 'none'\npool.p = {{ system = 'raft', server = '{server}' }}\n{services}")
+}
+
+#[test]
+fn all_services_share_the_rules_for_private_clients() {
+    let mut host = Host::start(&wildcard_file("10.0.0.1:8080", 4096), Files::new());
+    let tables = host.balancer.agent.installed();
+    assert_eq!(tables.services.len(), 4096);
+    assert!(
+        tables
+            .services
+            .values()
+            .all(|it| it.settings.allows_private)
+    );
+    assert_eq!(tables.rules.len(), 9);
+
+    let own = std::net::IpAddr::from([203, 0, 113, 1]);
+    host.balancer.set_own_addresses(vec![own], clock());
+    host.execute();
+    let private = lb_common::tables::service::ServiceId::PRIVATE;
+    assert!(
+        host.balancer
+            .agent
+            .installed()
+            .rule_for(private, own)
+            .is_some()
+    );
+}
+
+#[test]
+fn the_saved_addresses_of_a_name_decide_the_default_of_allow() {
+    let is_private = |address: Option<&str>| {
+        let mut file = Config::parse(&wildcard_file("db.example:8080", 1)).unwrap();
+        let mut layers = crate::layers::Layers::new(file.clone());
+        let found = address.iter().map(|it| it.parse().unwrap()).collect();
+        let named = &mut file.pools.get_mut("p").unwrap().host_servers[0];
+        named.addresses = named.addresses.update(&found);
+        layers.update_hosts(&file);
+        // DNS fails during a reload.
+        layers.file = Arc::new(Config::parse(&wildcard_file("db.example:8080", 1)).unwrap());
+        layers.update_hosts(&layers.with_host_names());
+        layers.effective(clock()).services["s1"]
+            .rules
+            .allows_private
+    };
+    assert!(is_private(None));
+    assert!(is_private(Some("10.0.0.1:8080")));
+    assert!(!is_private(Some("203.0.113.7:8080")));
+}

@@ -48,7 +48,7 @@ impl Finding {
         self.clients.as_ref().is_none_or(|networks| {
             let services = config.services.values();
             let rules = services.map(|service| service.rules.prefixes.len() + networks.len());
-            rules.sum::<usize>() <= RULES_MAX
+            config.private_clients.len() + rules.sum::<usize>() <= RULES_MAX
         })
     }
 }

@@ -113,7 +113,8 @@ impl Layers {
     }
 
     /// Stores the addresses that were looked up when the configuration `file` was loaded, and
-    /// removes host names that `file` does not contain.
+    /// removes host names that `file` does not contain. These addresses decide the default of `allow`,
+    /// so later answers of DNS neither open nor close a service.
     pub(crate) fn update_hosts(&mut self, file: &Config) {
         let hosts = file.host_servers().filter_map(|servers| {
             let known = self.hosts.get(&servers.host).cloned().unwrap_or_default();
@@ -129,6 +130,7 @@ impl Layers {
             (!addresses.is_empty()).then(|| (servers.host.clone(), addresses))
         });
         self.hosts = hosts.collect();
+        Arc::make_mut(&mut self.file).open_public_pools(&self.hosts);
     }
 
     /// Returns the pods of the watched Services. The known pods stay if there is no answer.

@@ -154,6 +154,9 @@ pub struct Settings {
     pub source: SourceLimits,
     /// Whether clients that match no rule may connect, or `None` if there are no rules.
     pub rules: Option<Access>,
+    /// True if the rules of [`ServiceId::PRIVATE`] apply to clients that match no rule of the service.
+    /// `rules` then denies all other clients.
+    pub allows_private: bool,
     /// True if the proxy accepts the connections. The service is not in the BPF maps then.
     pub is_proxied: bool,
     /// True if clients on this host connect to the proxy while an agent runs.

@@ -28,6 +28,7 @@ pub fn kernel_service(entry: &ServiceEntry) -> Service {
         retries,
         source,
         rules,
+        allows_private,
         is_proxied: _,
         proxies_local_clients,
         is_direct_only,
@@ -38,7 +39,7 @@ pub fn kernel_service(entry: &ServiceEntry) -> Service {
         .with(Options::DROP_FULL, on_full == RejectAction::Drop)
         .with(Options::QUEUE, queue)
         .with(Options::PROXY_LOCAL_CLIENTS, proxies_local_clients)
-        .with(Options::HAS_RULES, rules.is_some())
+        .with(Options::HAS_RULES, rules.is_some() && !allows_private)
         .with(Options::DENY_BY_DEFAULT, rules == Some(Access::Deny))
         .with_retries(retries);
     let algorithm = match algorithm {
@@ -102,13 +103,14 @@ pub(super) fn service_settings(service: &Service) -> Settings {
             }),
             connections: limit(service.source_connections_max),
         },
-        rules: service.options.contains(Options::HAS_RULES).then(|| {
+        rules: service.options.restricts_clients().then(|| {
             if service.options.contains(Options::DENY_BY_DEFAULT) {
                 Access::Deny
             } else {
                 Access::Allow
             }
         }),
+        allows_private: service.options.allows_private(),
         is_proxied: false,
         proxies_local_clients: service.options.contains(Options::PROXY_LOCAL_CLIENTS),
         is_direct_only: service.is_direct_only(),
@@ -248,12 +250,18 @@ mod tests {
                 connections: Some(9),
             },
             rules: Some(Access::Deny),
+            allows_private: false,
             is_proxied: false,
             proxies_local_clients: true,
             is_direct_only: true,
             needs_agent: false,
         };
         assert_eq!(round_trip(settings), settings);
+        let private = Settings {
+            allows_private: true,
+            ..settings
+        };
+        assert_eq!(round_trip(private), private);
         assert_eq!(round_trip(Settings::default()), Settings::default());
         // The kernel does not know `first`, because the agent gives it one server at a time.
         for &algorithm in Algorithm::ALL

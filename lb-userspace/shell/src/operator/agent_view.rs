@@ -168,6 +168,15 @@ impl AgentView {
         status.host_concerns.clone_from(&self.host_concerns);
         status.host_concerns.extend(self.agent.path_concerns());
         status.host_concerns.extend(self.agent.owner_concerns());
+        let assumed_private = self.agent.config().describe_assumed_private();
+        status
+            .host_concerns
+            .extend(assumed_private.map(|(what, fix)| lb_api::Concern {
+                urgency: lb_api::Urgency::Soon,
+                what,
+                mend: fix.to_owned(),
+                manual: "guides/security.md#private-clients".to_owned(),
+            }));
         status.resetting.clone_from(&self.resetting);
         let failed_resets = self.resetting.iter().filter_map(DrainingTarget::concern);
         status.host_concerns.extend(failed_resets);

@@ -170,7 +170,10 @@ pub(super) trait DryRun<A: Family> {
             source: trace.source,
             checked_at_us: trace.checked_at_us,
             rule: match rule {
-                Some(rule) => Some((rule, self.prefix(trace.service.id, client)?)),
+                Some(rule) => match self.prefix(trace.service.id, client)? {
+                    None => Some((rule, self.prefix(ServiceId::PRIVATE, client)?)),
+                    own => Some((rule, own)),
+                },
                 None => None,
             },
             reclaims_entry: trace.replaces_another(),

@@ -205,7 +205,7 @@ impl ServiceView<'_> {
             steps.push(step("earlier", found));
         }
         if is_new_connection(reason) {
-            if service.options.contains(Options::HAS_RULES) {
+            if service.options.restricts_clients() {
                 steps.push(step("rules", describe_rule(result)));
             }
             if reason != Reason::Denied {

@@ -1,0 +1,71 @@
+//! The default of `allow` for `lb check`: whether it applies, and which clients it would refuse.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::Path;
+
+use lb_api::{Flows, path};
+use lb_config::{Config, ResolvedHosts};
+use lb_host::network::resolver::SystemResolver;
+
+use super::{Failure, client};
+
+/// The response for so many connections fits into the limit of the client.
+const FLOWS_MAX: usize = 500_000;
+/// How many clients of a service a message names.
+const NAMED_CLIENTS: usize = 3;
+
+/// Looks up the names on which the default depends, and applies their addresses as the agent would.
+/// Returns a warning if a name has no address.
+pub(super) fn look_up_servers(config: &mut Config) -> Result<Option<String>, Failure> {
+    if config.describe_assumed_private().is_none() {
+        return Ok(None);
+    }
+    let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
+    let resolver = SystemResolver::default();
+    runtime.block_on(resolver.resolve_config(config, &ResolvedHosts::new()));
+    // A lookup of a name may still be running.
+    runtime.shutdown_background();
+    config.open_public_pools(&addresses_of_names(config));
+    let warning = config.describe_assumed_private();
+    Ok(warning.map(|(what, fix)| format!("{what} {fix}")))
+}
+
+/// Returns the addresses that a lookup has stored in `config`.
+pub(super) fn addresses_of_names(config: &Config) -> ResolvedHosts {
+    let names = config.host_servers();
+    names
+        .map(|it| (it.host.clone(), it.addresses.clone()))
+        .collect()
+}
+
+/// Returns a problem for each service whose default would refuse a client that the agent at `socket`
+/// serves. The wildcards and the private clients of `config` must be expanded.
+pub(super) fn find_refused(config: &Config, socket: &Path) -> Vec<String> {
+    let defaults = config.services.values().filter(|it| it.rules.is_default);
+    let listeners = BTreeSet::from_iter(defaults.map(|it| it.listen));
+    if listeners.is_empty() {
+        return Vec::new();
+    }
+    // An agent that does not answer may need the restart.
+    let request = format!("{}?limit={FLOWS_MAX}", path::FLOWS);
+    let flows = client::fetch(socket, &request).map_or_default(|it: Flows| it.flows);
+    let is_private = |ip: &IpAddr| config.private_clients.iter().any(|it| it.contains(ip));
+    let mut refused = BTreeMap::<_, BTreeSet<_>>::new();
+    for flow in &flows {
+        let client = flow.client.ip().to_canonical();
+        if listeners.contains(&flow.vip) && !is_private(&client) {
+            refused.entry(&flow.service).or_default().insert(client);
+        }
+    }
+    let problems = refused.into_iter().map(|(service, clients)| {
+        let clients = clients.iter().take(NAMED_CLIENTS).map(ToString::to_string);
+        format!(
+            "service {service}: without `allow`, it only admits private clients, but public ones are \
+             connected, such as {}; add allow = \"all\" to it, or their networks, as in allow = \
+             [\"private\", \"NETWORK/LENGTH\"]",
+            Vec::from_iter(clients).join(", ")
+        )
+    });
+    problems.collect()
+}

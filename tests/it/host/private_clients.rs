@@ -1,0 +1,84 @@
+//! A service on all addresses does not open a private cluster to public clients.
+
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::Command;
+
+use lb_tests::balancer::{Balancer, WRITE_SERVICE};
+use lb_tests::lab::{NIC, address};
+use lb_tests::wait::wait_for;
+use lb_tests::{binaries, privileged};
+
+use crate::fixture::{Echo, Site, WAIT_TIMEOUT, ip};
+
+const PUBLIC: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 9);
+const ALLOW_ALL: &str = "allow = 'all'";
+
+/// Returns a connection from this address of the client, if a server answers it.
+fn connect(site: &Site, from: Ipv4Addr) -> Option<Echo> {
+    let service = SocketAddr::from((address::BALANCER, 5000));
+    let connected = site
+        .client()
+        .enter(|| Echo::connect((from, 0).into(), service));
+    connected
+        .and_then(|mut echo| echo.ping().map(|_| echo))
+        .ok()
+}
+
+fn check_default(mode: &str) {
+    let mut site = Site::builder().start();
+    assert!(site.balancer.terminate().unwrap().success());
+    ip(site.client(), &format!("address add {PUBLIC}/32 dev {NIC}"));
+    ip(
+        site.lab.balancer(),
+        &format!("route add {PUBLIC} dev {NIC}"),
+    );
+    let configuration = &mut site.configuration;
+    configuration.pool = "system = 'raft'".to_owned();
+    configuration.write_service = format!("mode = '{mode}'\n{ALLOW_ALL}");
+    let open = configuration.to_toml();
+    let open = open.replace(&address::WRITE.to_string(), "*:5000");
+    site.balancer = Balancer::with_configuration(&site.lab, &open).unwrap();
+    site.balancer.start_process().unwrap();
+    // The lab's firewall would refuse the public client by itself.
+    site.lab.balancer().enter(|| {
+        let mut nft = Command::new("nft");
+        assert!(nft.args(["flush", "ruleset"]).status().unwrap().success());
+    });
+    let mut public = wait_for(WAIT_TIMEOUT, || connect(&site, PUBLIC)).expect("all may connect");
+
+    fs::write(site.balancer.configuration(), open.replace(ALLOW_ALL, "")).unwrap();
+    let mut check = Command::new(binaries::find("lb").unwrap());
+    let pid = site.balancer.pid().unwrap().to_string();
+    check.args(["check", "--restart", &pid]);
+    let output = site.lab.balancer().enter(|| check.output()).unwrap();
+    let problems = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success(), "{problems}");
+    assert!(
+        problems.contains(&format!("such as {PUBLIC}")),
+        "{problems}"
+    );
+
+    site.balancer.reload().unwrap();
+    public.ping().unwrap();
+    assert!(connect(&site, PUBLIC).is_none());
+    assert!(connect(&site, Ipv4Addr::UNSPECIFIED).is_some());
+    let trace = site.balancer.trace(&PUBLIC.to_string(), WRITE_SERVICE);
+    assert_eq!(trace.unwrap().reason.as_deref(), Some("denied"));
+}
+
+#[test]
+fn public_clients_need_allow_and_stop_an_upgrade_without_it() {
+    privileged!();
+    check_default("nat");
+}
+
+mod variants {
+    use super::*;
+
+    #[test]
+    fn the_proxy_refuses_public_clients_too() {
+        privileged!();
+        check_default("proxy");
+    }
+}
