@@ -64,6 +64,47 @@ fn the_file_for_a_private_server_only_allows_private_clients() {
     }
 }
 
+/// Starts a server that answers each request of HTTP with the JSON for its path.
+fn json_server(page: impl Fn(&str) -> String + Send + 'static) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut buffer = [0; 4096];
+            let length = stream.read(&mut buffer).unwrap_or(0);
+            let request = String::from_utf8_lossy(&buffer[..length]);
+            let body = page(request.split(' ').nth(1).unwrap_or_default());
+            let head = format!("HTTP/1.0 200 OK\r\ncontent-length: {}\r\n\r\n", body.len());
+            let _ = stream.write_all((head + &body).as_bytes());
+        }
+    });
+    address
+}
+
+#[test]
+fn the_networks_from_which_consul_accepts_writes_become_the_clients() {
+    let consul = json_server(|_| {
+        r#"{"Config":{"Datacenter":"dc1","NodeID":"a"},"DebugConfig":{"AllowWriteHTTPFrom":["10.9.0.0/24"]},
+            "Stats":{"raft":{"state":"Leader","term":"2","applied_index":"9"}}}"#
+            .to_owned()
+    });
+    let file = Agent::new(&[], "").lb(&["init", &format!("consul://{consul}"), "--http=8080"]);
+    let allow = "\nallow = [\"10.9.0.0/24\", \"127.0.0.1/32\"]\n";
+    assert_eq!(file.matches(allow).count(), 3, "{file}");
+    assert!(file.contains("allow_write_http_from"), "{file}");
+}
+
+#[test]
+fn a_server_that_no_member_list_names_comes_with_the_advice_to_name_all() {
+    let standby = json_server(|path| match path {
+        "/v1/sys/leader" => r#"{"leader_address":"http://127.0.0.2:8200"}"#.to_owned(),
+        _ => r#"{"standby":true,"sealed":false,"cluster_id":"a"}"#.to_owned(),
+    });
+    let (file, report) =
+        crate::own_service::http_option::run_init(&[format!("vault://{standby}")], &[]);
+    assert!(report.contains("name all servers"), "{file}{report}");
+}
+
 #[test]
 fn a_sentinel_whose_primary_is_dead_gives_no_file() {
     let dead = crate::server::Port::new();

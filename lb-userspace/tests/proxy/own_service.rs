@@ -1,7 +1,7 @@
 //! The page "Your own Raft service": its contract, and its settings for other answers.
 
 mod grpc;
-mod http_option;
+pub mod http_option;
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};

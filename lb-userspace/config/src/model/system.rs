@@ -105,6 +105,10 @@ pub struct InitHints {
     pub optional_lists: Vec<Table>,
     /// True if replicas forward writes to the leader.
     pub forwards_writes: bool,
+    /// True if followers answer a read with current data by default, and do not just forward it.
+    pub has_current_followers: bool,
+    /// A setting with which the servers restrict their clients by address.
+    pub client_list: Option<ClientList>,
     /// True if the checks always log in.
     pub needs_login: bool,
     /// True if a login is a token, and not a user with a password.
@@ -121,6 +125,18 @@ pub struct InitHints {
     pub monitor: Option<MemberSearch>,
     /// Patterns in the answer to a check for which `lb` is not suitable, each with the reason.
     pub unsupported: BTreeMap<String, String>,
+}
+
+/// Where a server shows the networks that it admits.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClientList {
+    /// The name of the server's setting.
+    pub setting: String,
+    /// A page with JSON, at the port of the checks.
+    pub path: String,
+    /// The place of the list in that page.
+    pub pointer: String,
 }
 
 /// A request for other members of the cluster.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use ipnet::IpNet;
@@ -26,7 +26,7 @@ impl FromStr for Clients {
     fn from_str(text: &str) -> Result<Self, String> {
         let address = || text.parse::<IpAddr>().map(IpNet::from);
         match (text, text.parse().or_else(|_| address())) {
-            ("all", _) => Ok(Self::All),
+            (AccessRules::ALL, _) => Ok(Self::All),
             (AccessRules::PRIVATE, _) => Ok(Self::Private),
             (_, Ok(network)) => Ok(Self::Network(network.trunc())),
             _ => Err("write a network such as 203.0.113.0/24, `private` or `all`".to_owned()),
@@ -37,7 +37,7 @@ impl FromStr for Clients {
 impl fmt::Display for Clients {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::All => out.write_str("all"),
+            Self::All => out.write_str(AccessRules::ALL),
             Self::Private => out.write_str(AccessRules::PRIVATE),
             Self::Network(network) => network.fmt(out),
         }
@@ -45,16 +45,46 @@ impl fmt::Display for Clients {
 }
 
 impl Plan {
-    /// Returns the values of `allow`. Without any, all clients can connect.
+    /// Returns the values of `allow`. Without any, the default of that key applies.
     pub fn allowed_clients(&self) -> BTreeSet<Clients> {
         let given = &self.pool.access.allow;
         let mut vips = self.peers.iter().map(|peers| peers.vip);
         let is_private = self.network.has_private_servers && vips.all(AccessRules::is_private);
+        let listed = self.servers_list();
         match given[..] {
+            [] if !listed.is_empty() => listed,
             [] => BTreeSet::from_iter(is_private.then_some(Clients::Private)),
-            _ if given.contains(&Clients::All) => BTreeSet::new(),
+            _ if given.contains(&Clients::All) => BTreeSet::from([Clients::All]),
             _ => given.iter().copied().collect(),
         }
+    }
+
+    /// Returns the clients that the servers admit, or none if they admit all. Programs on this host are
+    /// among them, because they have the address of `lb` anyway.
+    fn servers_list(&self) -> BTreeSet<Clients> {
+        let loopback = match self.listens_on_ipv4() {
+            true => IpAddr::from(Ipv4Addr::LOCALHOST),
+            false => Ipv6Addr::LOCALHOST.into(),
+        };
+        let networks = self.pool.admitted_clients.iter().map(IpNet::trunc);
+        let networks =
+            Vec::from_iter(networks.filter(|it| it.addr().is_ipv4() == loopback.is_ipv4()));
+        if networks.is_empty() || networks.iter().any(|it| it.prefix_len() == 0) {
+            return BTreeSet::new();
+        }
+        let networks = networks.into_iter().chain([loopback.into()]);
+        networks.map(Clients::Network).collect()
+    }
+
+    /// Returns the comment above an `allow` that is from a setting of the servers.
+    pub fn describe_servers_list(&self) -> Option<String> {
+        let setting = &self.pool.system.init.client_list.as_ref()?.setting;
+        (self.pool.access.allow.is_empty() && !self.servers_list().is_empty()).then(|| {
+            format!(
+                "From the servers' {setting}, which cannot see the clients behind lb. This refuses\n\
+                 other readers, too: each client that you add can also write."
+            )
+        })
     }
 
     fn listens_on_ipv4(&self) -> bool {
@@ -79,7 +109,8 @@ impl Plan {
 
     /// Returns a sentence with the networks of this host whose clients the default of `allow` refuses.
     pub fn describe_refused_networks(&self, nics: &Nics) -> Option<String> {
-        let is_default = self.pool.access.allow.is_empty() && !self.allowed_clients().is_empty();
+        let is_default =
+            self.pool.access.allow.is_empty() && self.allowed_clients().contains(&Clients::Private);
         if !is_default || self.network.reach == Reach::Loopback {
             return None;
         }
@@ -143,7 +174,7 @@ mod tests {
     #[test]
     fn private_servers_only_get_private_clients_unless_the_operator_names_others() {
         assert_eq!(rules(&plan(true, &[])), (true, 0));
-        assert_eq!(rules(&plan(false, &[])), (false, 0));
+        assert!(plan(false, &[]).allowed_clients().is_empty());
         assert_eq!(rules(&plan(true, &["all"])), (false, 0));
         assert_eq!(rules(&plan(true, &["203.0.113.7"])), (false, 1));
         assert_eq!(
@@ -169,6 +200,34 @@ mod tests {
                 }),
                 (is_private, 0)
             );
+        }
+    }
+
+    #[test]
+    fn the_networks_that_the_servers_admit_replace_the_default() {
+        for (admitted, given, expected) in [
+            (
+                &["10.9.0.0/24", "fd00::/8"][..],
+                &[][..],
+                "10.9.0.0/24 127.0.0.1/32",
+            ),
+            (&["10.9.0.0/24"], &["10.0.0.0/8"], "10.0.0.0/8"),
+            (&["10.9.0.0/24", "0.0.0.0/0"], &[], "private"),
+        ] {
+            let mut plan = plan(true, given);
+            plan.pool.admitted_clients = admitted.iter().map(|it| it.parse().unwrap()).collect();
+            let allowed = Vec::from_iter(plan.allowed_clients().iter().map(ToString::to_string));
+            assert_eq!(allowed.join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn only_followers_with_current_data_get_the_requests_by_default() {
+        for system in System::all() {
+            let mut pool = plan(true, &[]).pool;
+            pool.system = system;
+            let expected = ["etcd", "raft-node"].contains(&system.name.as_str());
+            assert_eq!(pool.spreads_http_reads(), expected, "{}", system.name);
         }
     }
 

@@ -1,12 +1,13 @@
 //! The settings of a configuration with one pool, a write service, a read service, and that of `--http`.
 
+use ipnet::IpNet;
 use lb_config::System;
 use toml::{Table, Value};
 
 use super::ask::Network;
 use super::peers::PeerLayout;
 use super::server_line::ServerLine;
-use super::target::AccessOptions;
+use super::target::{AccessOptions, Reads};
 
 /// The result of step 2, and all that step 3 needs.
 #[derive(Clone, Debug)]
@@ -28,6 +29,8 @@ pub(super) struct PoolPlan {
     /// Whether the check port uses TLS. `None` if the system decides.
     pub tls: Option<bool>,
     pub access: AccessOptions,
+    /// The networks to which the servers restrict their clients, if they do.
+    pub admitted_clients: Vec<IpNet>,
     /// True if the login is only for the question for the sessions.
     pub has_session_login: bool,
     /// Replaces the system's value.
@@ -38,6 +41,17 @@ pub(super) struct PoolPlan {
     pub cluster_name: Option<String>,
     pub role: RolePlan,
     pub offers: Offers,
+}
+
+impl PoolPlan {
+    /// Returns true if followers get the reads at the port of `--http`. There, a client cannot choose,
+    /// so data that may be stale needs `--reads followers`.
+    pub fn spreads_http_reads(&self) -> bool {
+        match self.access.reads {
+            Some(reads) => reads == Reads::Followers,
+            None => self.system.init.has_current_followers,
+        }
+    }
 }
 
 /// Settings for a Raft service that only the operator can judge, so the file has them as comments.

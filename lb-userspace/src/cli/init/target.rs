@@ -22,8 +22,9 @@ pub(in crate::cli) struct AccessOptions {
     /// server on this host has one of the two]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
     pub listen_port: Option<u16>,
-    /// A further port, for HTTP or gRPC without TLS: lb sends each write to the leader, and spreads the reads
-    /// as --reads says, also on a connection that the client keeps
+    /// A further port, for HTTP or gRPC without TLS: lb sends each write to the leader, also on a
+    /// connection that the client keeps. Followers get its reads with `--reads followers`, or if their data is
+    /// current: in etcd and raft-node
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub http: Option<u16>,
     /// The clients that can connect: networks, `private` or `all` [default: private if all servers and
@@ -31,7 +32,7 @@ pub(in crate::cli) struct AccessOptions {
     #[arg(long, value_name = "NETWORK[,NETWORK…]", value_delimiter = ',')]
     pub allow: Vec<Clients>,
     /// Which servers get the reads. Those of followers can be stale [default: followers; but for `lb run
-    /// raft://…`, the leader unless the nodes have /replica; for gRPC, the leader]
+    /// raft://…`, the leader unless the nodes have /replica; for gRPC, the leader; see also --http]
     #[arg(long, value_name = "WORD", value_enum)]
     pub reads: Option<Reads>,
     /// For a Raft service with gRPC: the service in grpc.health.v1 that is only SERVING on the leader

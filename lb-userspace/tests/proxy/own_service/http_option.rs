@@ -74,7 +74,7 @@ fn serve_tls(port: &Port, to_plain_text: &'static [u8]) {
 }
 
 /// Runs `lb init`, and returns its file and its report.
-fn run_init(cluster: &[String], options: &[&str]) -> (String, String) {
+pub fn run_init(cluster: &[String], options: &[&str]) -> (String, String) {
     let mut arguments = vec!["init"];
     arguments.extend(cluster.iter().map(String::as_str));
     let output = Agent::new(&[], "").output(&[&arguments, options].concat());
@@ -131,6 +131,16 @@ fn the_service_has_the_routes_the_address_and_the_clients_of_the_two_others() {
         report.contains(OFFER) && !file.contains("http\""),
         "{file}{report}"
     );
+}
+
+#[test]
+fn followers_get_no_requests_unless_the_operator_asks_for_that() {
+    let url = [Cluster::start(many_pages).url("")];
+    let (file, report) = run_init(&url, &["--http=8080"]);
+    let services = Config::parse(&file).unwrap().services;
+    assert_eq!(services["http"].reads, None);
+    assert_eq!(services["read"].route, Route::ReplicasFirst);
+    assert!(report.contains("add --reads followers"), "{report}");
 }
 
 #[test]

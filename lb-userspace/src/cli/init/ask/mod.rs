@@ -3,6 +3,7 @@
 //! Only the given hosts and the members that they name are contacted. A password is only sent to a
 //! server whose system is known.
 
+mod client_list;
 mod contact;
 mod detect;
 mod health;
@@ -20,6 +21,7 @@ use std::collections::BTreeSet;
 
 pub(super) use contact::Contact;
 pub(super) use health::{Health, Status};
+use ipnet::IpNet;
 use lb_config::System;
 use lb_engine::{CheckReport, Outcome, Role};
 use lb_host::network::resolver::SystemResolver;
@@ -38,6 +40,8 @@ pub(super) struct Survey {
     pub contact: Contact,
     pub members: Members,
     pub network: Network,
+    /// The networks to which the servers restrict their clients. `None` if that is unknown.
+    pub admitted_clients: Option<Vec<IpNet>>,
     /// `None` unless the nodes are asked with gRPC.
     pub health: Option<Health>,
     /// The host that has answered, as the command line names it.
@@ -80,6 +84,7 @@ pub(super) async fn survey(
     let network = Network::of(&members.resolved(), &[], Some(members.first_address)).await;
     Ok(Survey {
         health: Health::ask(target, &contact, &members).await,
+        admitted_clients: client_list::ask(&contact).await,
         contact,
         members,
         network,

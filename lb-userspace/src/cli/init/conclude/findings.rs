@@ -3,7 +3,7 @@
 use lb_config::Endpoint;
 use lb_engine::{CheckReport, Outcome, Role};
 
-use crate::cli::init::ask::{Finding, Omission, Survey, needs_login};
+use crate::cli::init::ask::{Finding, ListUse, Omission, Survey, needs_login};
 use crate::cli::init::target::Target;
 
 /// The role of a server by the rule that was derived from its page. It replaces the result of the
@@ -41,7 +41,13 @@ pub(super) fn describe(target: &Target, survey: &Survey, roles: &[Summary]) -> V
     lines.extend((members.findings.iter()).map(|finding| describe_finding(finding, roles)));
     if members.servers.len() == 1 && !members.has_unverified {
         lines.push("No other server was found. If there are more, name all of them.".to_owned());
+    } else if members.list == ListUse::Missing && members.servers.iter().any(|it| !it.is_given) {
+        // Vault names the address for its clients, which is often that of a balancer.
+        let line = "There is no member list, so a server can be missing, or be another balancer. To be \
+                    sure, name all servers.";
+        lines.push(line.to_owned());
     }
+    lines.extend(describe_client_list(survey));
     for other in &survey.other_systems {
         let (title, name, host) = (&other.title, &other.name, &survey.host);
         lines.push(format!(
@@ -49,6 +55,21 @@ pub(super) fn describe(target: &Target, survey: &Survey, roles: &[Summary]) -> V
         ));
     }
     lines
+}
+
+/// Returns a line if the servers restrict their clients by address, or may do so.
+fn describe_client_list(survey: &Survey) -> Option<String> {
+    let setting = &survey.system().init.client_list.as_ref()?.setting;
+    let reason = "Behind lb, all clients have its address, so only `allow` can restrict them.";
+    match survey.admitted_clients.as_deref() {
+        Some([]) => None,
+        Some(_) => Some(format!(
+            "The servers have {setting}. {reason} It gets those networks, unless you give --allow."
+        )),
+        None => Some(format!(
+            "If the servers have {setting}, give its networks to --allow. {reason}"
+        )),
+    }
 }
 
 fn describe_finding(finding: &Finding, roles: &[Summary]) -> String {

@@ -87,6 +87,10 @@ pub fn for_file(
         (ClientProtocol::Http2, Some(_)) => report.push(format!("\n{}", http::GRPC_READS)),
         _ => {}
     }
+    let has_default_reads = target.access.http.is_some() && target.access.reads.is_none();
+    if has_default_reads && !plan.pool.spreads_http_reads() {
+        report.push(http::LEADER_READS.to_owned());
+    }
     report.extend(describe_moved_ports(&plan).map(|note| format!("\n{note}")));
     Ok(Conclusion {
         plan,

@@ -93,6 +93,7 @@ pub fn pool_of_silent_url(system: &'static System, target: &Target, stored: &[Me
         servers: ServerLine::of_hosts(system, &target.hosts, system.port()),
         tls: is_plain.then_some(false),
         access: access.clone(),
+        admitted_clients: Vec::new(),
         has_session_login: asks_another_program(system) && access.token_file.is_none(),
         discover: repeated_search(system).or_else(|| list_of_stored(system, target, stored)),
         cluster_id: None,

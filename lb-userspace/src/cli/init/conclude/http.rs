@@ -18,6 +18,10 @@ pub const GRPC_READS: &str = "gRPC does not show which calls are reads. So at th
     are writes and go to the leader, until that service names the reads in the file of `lb init`: \
     read_paths = [\"/pkg.Service/Get\"].";
 
+/// What the operator must know if the port of `--http` has no `reads`.
+pub(super) const LEADER_READS: &str = "\nAt the port of --http, the leader also gets the reads, so that no client \
+    misses its own write.\nTo spread them over the followers, add --reads followers.";
+
 /// Checks the port of `--http` and the protocol of the servers; no-op without the option. Returns why
 /// the protocol is unknown, so the caller must refuse or warn.
 pub fn check_http(plan: &Plan, protocol: &ClientProtocol) -> Result<Option<String>, String> {

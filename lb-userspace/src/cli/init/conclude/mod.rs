@@ -32,6 +32,7 @@ fn plain_pool(target: &Target, survey: &Survey) -> PoolPlan {
             grpc_service: survey.health.as_ref().map(|it| it.service.clone()),
             ..target.access.clone()
         },
+        admitted_clients: survey.admitted_clients.clone().unwrap_or_default(),
         has_session_login: survey.contact.has_session_login,
         discover: discover_of(survey),
         cluster_id: survey.contact.approach.keys.get("identity").cloned(),

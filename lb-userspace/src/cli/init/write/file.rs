@@ -165,6 +165,9 @@ fn write_services(file: &mut Writer, plan: &Plan) {
             .heading(&["service", name]);
         file.key(&["listen"], format!("{host}:{port}"));
         file.keys(&[], &servers);
+        if let Some(comment) = plan.describe_servers_list() {
+            file.comment(&comment);
+        }
         match Vec::from_iter(plan.allowed_clients().iter().map(ToString::to_string)).as_slice() {
             [] => {}
             [single] => _ = file.key(&["allow"], single.as_str()),
@@ -178,7 +181,7 @@ fn write_services(file: &mut Writer, plan: &Plan) {
     if let Some(port) = plan.pool.access.http {
         let keys = ServiceKeys {
             mode: Some(Mode::Http),
-            reads: Some(read_route).filter(|&reads| reads != write_route),
+            reads: plan.pool.spreads_http_reads().then_some(read_route),
             ..ServiceKeys::default()
         };
         write_service("http", port, write_route, &describe_http(plan), (keys, ""));
@@ -191,6 +194,8 @@ fn write_services(file: &mut Writer, plan: &Plan) {
 /// Returns the comment above the service of `--http`.
 fn describe_http(plan: &Plan) -> String {
     let mut comment = match plan.pool.offers.read_paths {
+        _ if !plan.pool.spreads_http_reads() => "Each request gets its own server, by the route of the writes. With reads = \"replicas-first\",\n\
+                 followers get the reads, which can then miss the client's own write.",
         true => "Each gRPC call gets its own server, by the routes of the two services above. All calls are\n\
                  writes, unless their method is in read_paths.",
         false => "Each HTTP request gets its own server, by the routes of the two services above. GET, HEAD and\n\
@@ -291,6 +296,7 @@ mod tests {
                     servers: vec![ServerLine::at(server)],
                     tls: None,
                     access: AccessOptions::default(),
+                    admitted_clients: Vec::new(),
                     discover: None,
                     cluster_id: None,
                     cluster_name: None,
