@@ -1,5 +1,7 @@
 //! Tests of transactions and of the state files.
 
+use std::sync::Arc;
+
 use lb_api::{Change, ChangeRequest, PauseRequest, ResumeRequest};
 
 use super::*;

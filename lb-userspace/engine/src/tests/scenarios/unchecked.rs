@@ -1,5 +1,7 @@
 //! `check.unchecked_timeout`: the writes stop if rejected checks would hide a failover.
 
+use std::sync::Arc;
+
 use lb_config::{Clock, Evidence, UncheckedTimeout};
 
 use super::sentinels::{agent_with_named_leader, sentinel_event};
@@ -75,7 +77,7 @@ impl TestAgent {
             (tables, clock.boot_id, clock.uptime_ms) = (KernelTables::default(), 2, 0);
         }
         let config = self.agent.config().clone();
-        self.agent = Agent::with_records(config, tables, records, self.now).0;
+        self.agent = Agent::with_records(config, tables, records, Arc::default(), self.now).0;
         self.agent.dated_record(&pool, clock);
         for number in 1..=3 {
             self.handle(route_event(number));
