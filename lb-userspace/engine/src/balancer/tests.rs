@@ -262,6 +262,35 @@ fn all_services_share_the_rules_for_private_clients() {
 }
 
 #[test]
+fn the_private_rules_that_release_0_8_has_written_for_each_service_are_replaced() {
+    let file = wildcard_file("10.0.0.1:8080", 1);
+    let new = Host::start(&file, Files::new());
+    let new = new.balancer.agent.installed();
+    let mut old = new.clone();
+    let service = old.services.values_mut().next().unwrap();
+    service.settings.allows_private = false;
+    let rules = new.rules.iter();
+    old.rules = rules
+        .map(|(&(_, prefix), &access)| ((service.id, prefix), access))
+        .collect();
+
+    let mut startup = Startup::new(Config::parse(&file).unwrap());
+    startup
+        .set_network(HostNetwork::default(), clock())
+        .unwrap();
+    let mut balancer = startup.finish(old, true, Vec::new(), clock());
+    while balancer.next_action(clock()).is_some() {}
+    let adopted = balancer.agent.installed();
+    assert_eq!(adopted.rules, new.rules);
+    assert!(
+        adopted
+            .services
+            .values()
+            .all(|it| it.settings.allows_private)
+    );
+}
+
+#[test]
 fn the_saved_addresses_of_a_name_decide_the_default_of_allow() {
     let is_private = |address: Option<&str>| {
         let mut file = Config::parse(&wildcard_file("db.example:8080", 1)).unwrap();
