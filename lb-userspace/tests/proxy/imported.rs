@@ -21,7 +21,7 @@ fn a_file_that_has_lost_an_access_rule_does_not_run() {
     agent.write_file(&text);
     let error = agent.error(&["check", "-f", "lb.toml"]);
     assert!(
-        error.contains("lb.toml:2") && error.contains("remove this line"),
+        error.contains("lb.toml:3") && error.contains("remove this line"),
         "{error}"
     );
     let lines = text
