@@ -340,18 +340,27 @@ fn with_a_list_of_interfaces_the_proxy_for_ipsec_serves_only_them() {
 #[test]
 fn clients_with_a_policy_take_the_proxy_throughout_a_restart() {
     privileged!(Xfrm);
-    let mut site = Site::builder().hook(Hook::Tc).with_descriptor_store().start();
+    let mut site = Site::builder()
+        .hook(Hook::Tc)
+        .with_descriptor_store()
+        .start();
     let (client, network) = (site.client().clone(), address::client(1));
     let policy = format!("dst {network} proto 6 dir out tmpl proto esp level use");
     ip(site.lab.balancer(), &format!("xfrm policy add {policy}"));
     assert!(wait_until(WAIT_TIMEOUT, || {
         connect_by(&site, false);
-        site.lb_output(&["status"]).contains("from a network with an IPsec policy")
+        site.lb_output(&["status"])
+            .contains("from a network with an IPsec policy")
     }));
 
     assert!(site.balancer.terminate().unwrap().success());
     site.balancer.start_process().unwrap();
-    let starts = |site: &Site| site.balancer.output().matches("the data path is up").count();
+    let starts = |site: &Site| {
+        site.balancer
+            .output()
+            .matches("the data path is up")
+            .count()
+    };
     let mut open = Vec::new();
     while starts(&site) < 2 && open.len() < 500 {
         open.push(client.enter(|| TcpStream::connect(address::WRITE)).unwrap());

@@ -304,7 +304,9 @@ impl Peer {
                 Ok((Box::new(stream), verified.map_err(io::Error::other)))
             }
             Err(error) if explain_tls_error(&error).is_some() => {
-                let cause = error.get_ref().and_then(|it| it.downcast_ref::<rustls::Error>());
+                let cause = error
+                    .get_ref()
+                    .and_then(|it| it.downcast_ref::<rustls::Error>());
                 if matches!(cause, Some(rustls::Error::InvalidCertificate(_))) {
                     security.record_rejected();
                 }

@@ -29,12 +29,14 @@ impl TestAgent {
         self.handle(event);
     }
 
-    /// Lets these servers fail the verification in many checks, and returns the actions.
+    /// Lets these servers fail the verification in more than `fall` checks, and returns the actions.
     fn keep_failing_verification(&mut self, numbers: &[u8], since: Instant) -> Vec<Action> {
         let mut actions = Vec::new();
-        for &number in numbers.iter().cycle().take(10 * numbers.len()) {
-            actions.extend(self.wait(TICK));
-            actions.extend(self.fail_verification(number, since));
+        for _ in 0..=pool().check.fall {
+            actions.extend(self.wait(INTERVAL));
+            for &number in numbers {
+                actions.extend(self.fail_verification(number, since));
+            }
         }
         actions
     }
@@ -87,6 +89,19 @@ fn a_server_is_down_while_another_one_passes_the_verification() {
     test.keep_failing_verification(&[2, 1, 3], since);
     assert_eq!(test.writer(), Some(1));
     assert_eq!(test.states_and_codes(), ["UP L7AUTH"; 3]);
+}
+
+#[test]
+fn the_only_server_of_a_pool_stays_in_use() {
+    let mut config = write_and_read();
+    for pool in config.pools.values_mut() {
+        pool.servers.truncate(1);
+    }
+    let mut test = TestAgent::new(config);
+    test.check(1, Leader(Some(5)));
+    test.keep_failing_verification(&[1], test.now);
+    assert_eq!(test.writer(), Some(1));
+    assert_eq!(test.states_and_codes(), ["UP L7AUTH"]);
 }
 
 #[test]
