@@ -117,13 +117,13 @@ fn a_wildcard_has_a_warning_while_other_loopback_addresses_lead_to_the_proxy() {
         service.is_wildcard = true;
     };
     let to_server = to_address(server_address(1).ip());
-    let mut test = TestAgent::with_leader(file(wildcard));
+    let mut test = TestAgent::new(file(wildcard));
     drop_for_owners(&mut test, [to_server.clone(), to_address([127, 0, 0, 1])]);
     assert_eq!(urgencies(&test.agent), [Urgency::Note, Urgency::Soon]);
     drop_for_owners(&mut test, [to_server.clone(), to_address([127, 0, 0, 2])]);
     assert_eq!(urgencies(&test.agent), [Urgency::Note]);
 
-    let mut test = TestAgent::with_leader(file(|service| {
+    let mut test = TestAgent::new(file(|service| {
         wildcard(service);
         service.proxy_fallback = Some(false);
     }));
