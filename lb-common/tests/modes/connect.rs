@@ -252,6 +252,8 @@ fn a_client_that_must_connect_directly_does_not_wait<A: Family>() {
         service.options = Options::QUEUE;
         *service = service.with_direct_only(true);
     });
+    // An empty deadline holds connections back at the time 0.
+    tables.now_us.set(5_000_000);
     assert_eq!(open_connection(&tables, SOCKET).reason, Reason::Opened);
     tables.slots.clear();
     assert_eq!(open_connection(&tables, SOCKET).reason, Reason::NoTarget);
