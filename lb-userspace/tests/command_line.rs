@@ -98,8 +98,33 @@ fn check_rejects_the_packaged_file_until_its_example_is_uncommented() {
         .lines()
         .filter(|line| !line.starts_with("# ") && !line.starts_with("#:schema "));
     let lines: Vec<&str> = lines.map(|line| line.trim_start_matches('#')).collect();
-    let output = check(&lines.join("\n"));
+    // Names without an address would get a warning.
+    let output = check(
+        &lines
+            .join("\n")
+            .replace("\"db1\", \"db2\", \"db3\"", "\"10.0.0.1\""),
+    );
     assert_eq!((text(&output.stderr), output.status.code()), ("", Some(0)));
+}
+
+#[test]
+fn check_looks_up_the_names_that_decide_the_default_of_allow() {
+    let directory = tempfile::tempdir().unwrap();
+    for (server, has_warning) in [("localhost", false), ("db.invalid", true)] {
+        let file = format!(
+            "pool.p = {{ system = 'patroni', server = '{server}' }}
+             service.s = {{ listen = '*:5000', pool = 'p', route = 'leader', mode = 'proxy' }}"
+        );
+        fs::write(directory.path().join("lb.toml"), file).unwrap();
+        let output = lb(directory.path(), &["check", "-f", "lb.toml"]);
+        assert!(output.status.success(), "{output:?}");
+        let warnings = text(&output.stderr);
+        assert_eq!(
+            warnings.contains("counted as private"),
+            has_warning,
+            "{warnings}"
+        );
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use lb_api::{Change, ChangeRequest, PauseRequest, ResumeRequest};
+use lb_common::tables::service::ServiceId;
 
 use super::*;
 use crate::layers::PodReports;
@@ -28,7 +29,11 @@ impl Host {
         startup
             .set_network(HostNetwork::default(), clock())
             .unwrap();
-        let balancer = startup.finish(KernelTables::default(), false, Vec::new(), clock());
+        let tables = KernelTables {
+            service_room: ServiceId::CAPACITY,
+            ..KernelTables::default()
+        };
+        let balancer = startup.finish(tables, false, Vec::new(), clock());
         let mut host = Self {
             balancer,
             files,
@@ -251,7 +256,7 @@ fn all_services_share_the_rules_for_private_clients() {
     let own = std::net::IpAddr::from([203, 0, 113, 1]);
     host.balancer.set_own_addresses(vec![own], clock());
     host.execute();
-    let private = lb_common::tables::service::ServiceId::PRIVATE;
+    let private = ServiceId::PRIVATE;
     assert!(
         host.balancer
             .agent
