@@ -180,6 +180,9 @@ impl BalancerHost {
         if self.breaks(Sabotage::WritesUnchecked) {
             text += &format!("\n[pool.{POOL}.check]\nunchecked_timeout = 'off'");
         }
+        if self.breaks(Sabotage::ResetsOnDown) {
+            text = text.replace("route =", "on_down = 'reset', route =");
+        }
         let config = file::resolve(Config::parse(&text).expect("the file is valid"), hosts);
         if self.agent.is_none() {
             self.start(config, servers);

@@ -20,6 +20,8 @@ pub enum Sabotage {
     StopsChecking,
     /// The time with rejected checks has no limit.
     WritesUnchecked,
+    /// A server loses its connections as soon as it is DOWN.
+    ResetsOnDown,
     /// Each plan resets the connections of all targets.
     ResetsAll,
     /// Each plan closes the quiet connections of all targets.

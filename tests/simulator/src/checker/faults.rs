@@ -42,8 +42,9 @@ impl Faults {
                 && !view.reaches(servers, host)
                 && view.pool.iter().any(claims)
         };
-        if servers.rejects_checks_since.is_some() && view.reaches(servers, host) {
-            return service == Service::Write && must_stop_writes(servers, Duration::ZERO);
+        let since = servers.rejects_checks_since;
+        if since.is_some() && view.reaches(servers, host) {
+            return service == Service::Write && must_stop_writes(servers, since);
         }
         let refuses = servers.nodes[host].lacks_listener;
         let patience = match servers.system.is_raft() && !view.hears(servers, host) && !refuses {

@@ -174,11 +174,14 @@ struct Record {
     sessions: BTreeMap<(Service, Host), Time>,
     /// The servers to which connections for writes may still be open.
     writers: BTreeMap<Host, Time>,
+    /// When one of its agents has first met the present rejection of the checks.
+    rejected_since: Option<Time>,
     outages: [Timer; 2],
     ignored_leader: Timer,
     cut_off_reader: Timer,
     bystander: Timer,
     deposed_for_peer: Timer,
+    unchecked_for_peer: Timer,
     idle: Timer,
     /// How many ways to servers all balancers together lack.
     lost_ways: usize,

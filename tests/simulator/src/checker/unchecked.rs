@@ -2,20 +2,19 @@
 
 use std::time::Duration;
 
-use super::{Checker, NOTICE_TIME, Service, Subject, Symptom, names};
-use crate::seconds;
+use super::{Checker, NOTICE_TIME, Record, Service, Subject, Symptom, names};
 use crate::servers::{Servers, System};
+use crate::{Time, seconds};
 
 /// The default of `check.unchecked_timeout`.
 const UNCHECKED_TIMEOUT: Duration = seconds(600);
 
-/// Returns true if the writes must have stopped `margin` ago. A Raft leader and a Galera node that are
-/// cut off acknowledge no write, so they keep their clients.
-pub(super) fn must_stop_writes(servers: &Servers, margin: Duration) -> bool {
-    let has_expired = |since| servers.now >= since + UNCHECKED_TIMEOUT + margin;
+/// Returns true if the writes must stop, after rejected checks since this time. A Raft leader and a
+/// Galera node that are cut off acknowledge no write, so they keep their clients.
+pub(super) fn must_stop_writes(servers: &Servers, since: Option<Time>) -> bool {
     !servers.system.is_raft()
         && servers.system != System::Galera
-        && servers.rejects_checks_since.is_some_and(has_expired)
+        && since.is_some_and(|since| servers.now >= since + UNCHECKED_TIMEOUT)
 }
 
 impl Checker {
@@ -26,12 +25,19 @@ impl Checker {
             view,
             ..
         } = subject;
+        let has_expired = |record: &Record| {
+            let since = record.rejected_since.map(|since| since + NOTICE_TIME);
+            must_stop_writes(servers, since)
+        };
+        let is_told = (view.peers.iter()).any(|&peer| has_expired(&self.records[peer]));
+        let record = &mut self.records[index];
+        // Without an agent, a balancer cannot know when the rejections have begun.
+        let now = view.running_since.map(|_| servers.now);
+        record.rejected_since = (servers.rejects_checks_since).and(record.rejected_since.or(now));
+        let has_heard = (record.unchecked_for_peer).expires(is_told, servers.now, NOTICE_TIME);
         // These are the servers with new or open connections.
-        let writers = &self.records[index].writers;
-        if must_stop_writes(servers, NOTICE_TIME)
-            && view.running_since.is_some()
-            && !writers.is_empty()
-        {
+        let writers = &record.writers;
+        if (has_expired(record) || has_heard) && now.is_some() && !writers.is_empty() {
             let (noun, writers) = (Service::Write.noun(), names(writers.keys()));
             let text = format!("still sends {noun} to {writers}, which it has long not checked");
             self.fail(subject, Symptom::UncheckedWriter, &text);

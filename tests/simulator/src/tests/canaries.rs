@@ -95,6 +95,16 @@ fn new_connections_to_another_cluster_are_found() {
 }
 
 #[test]
+fn a_reset_during_a_graceful_stop_is_found() {
+    for host in [0, 1] {
+        let line = format!("0 postgresql 1 1: 2000 CloseListener {host} 0 0, 15000 LbResume 0 0 0");
+        assert_eq!(symptoms(&line, None), []);
+        let found = symptoms(&line, Some(Sabotage::ResetsOnDown));
+        assert_eq!(found, [Symptom::NeedlessReset], "{line}");
+    }
+}
+
+#[test]
 fn the_exception_is_counted() {
     // The former leader is restored, and only looks as if it had returned.
     let line = "0 postgresql 1 1: 0 Crash 0 0 0, 2000 Promote 0 0 0, 5000 PowerOff 0 0 0, \
