@@ -97,16 +97,19 @@ fn a_successor_ends_the_wait_for_a_silent_leader() {
 
 #[test]
 fn a_leader_that_finishes_its_work_loses_its_writers_at_the_first_sign_of_a_successor() {
-    for (evidence, sign) in [
-        (Lock, Leader(Some(6))),
-        (Claim, Leader(Some(6))),
-        (Election, Replica(Some(6))),
+    for (evidence, signs) in [
+        (Lock, &[Leader(Some(6))][..]),
+        (Claim, &[Leader(Some(6))]),
+        // The term of followers only counts if a majority has it.
+        (Election, &[Replica(Some(6)), Replica(Some(6))]),
     ] {
         let mut test = start(evidence);
         let id = test.id(WRITE, 1);
         assert_eq!(reset_targets(&test.suffer(1, plain(Refused), 5)), []);
         assert_eq!(test.writer(), None);
-        assert!(reset_targets(&test.check(2, sign)).contains(&id));
+        let actions = (2..).zip(signs).flat_map(|(n, &sign)| test.check(n, sign));
+        let resets = reset_targets(&Vec::from_iter(actions));
+        assert!(resets.contains(&id), "{evidence:?}");
     }
 }
 

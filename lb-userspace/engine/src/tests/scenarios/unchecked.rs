@@ -47,6 +47,18 @@ impl TestAgent {
         self.reject_for(&[LoginRejected; 3], seconds)
     }
 
+    /// Lets one server answer at each interval, while the others reject the login.
+    fn admit_only(&mut self, number: u8, response: Response, seconds: u32) {
+        let end = self.now + seconds * SECOND;
+        while self.now < end {
+            self.check(number, response);
+            for other in (1..=3).filter(|&other| other != number) {
+                self.reject(other, LoginRejected);
+            }
+            self.wait(INTERVAL);
+        }
+    }
+
     fn seconds_left(&self) -> Option<u64> {
         let left = self.agent.status(self.now).pools[0].writes_stop_in_ms;
         left.map(|ms| ms.div_ceil(1000))
@@ -58,27 +70,27 @@ impl TestAgent {
     }
 
     /// Starts another agent with the saved record, `downtime` later. A reboot loses the tables.
-    fn restart_after(&mut self, downtime: Duration, is_reboot: bool) {
-        let (pool, mut clock) = (
-            "kv".into(),
-            Clock {
-                now: self.now,
-                ..clock()
-            },
-        );
-        let saved = serde_json::to_string(&self.agent.dated_record(&pool, clock)).unwrap();
+    fn restart_after(&mut self, clock: &mut Clock, downtime: Duration, is_reboot: bool) {
+        let advance = |clock: &mut Clock, now: Instant| {
+            let ms = (now - clock.now).as_millis();
+            clock.now = now;
+            clock.unix_ms += ms as u64;
+            clock.uptime_ms += ms as i64;
+        };
+        let pool = "kv".into();
+        advance(clock, self.now);
+        let saved = serde_json::to_string(&self.agent.dated_record(&pool, *clock)).unwrap();
         let records = Records::from([(pool.clone(), serde_json::from_str(&saved).unwrap())]);
         self.now += downtime;
-        clock.now = self.now;
-        clock.unix_ms += downtime.as_millis() as u64;
-        clock.uptime_ms += downtime.as_millis() as i64;
+        advance(clock, self.now);
         let mut tables = self.agent.installed().clone();
         if is_reboot {
-            (tables, clock.boot_id, clock.uptime_ms) = (KernelTables::default(), 2, 0);
+            (tables, clock.uptime_ms) = (KernelTables::default(), 0);
+            clock.boot_id += 1;
         }
         let config = self.agent.config().clone();
         self.agent = Agent::with_records(config, tables, records, Arc::default(), self.now).0;
-        self.agent.dated_record(&pool, clock);
+        self.agent.dated_record(&pool, *clock);
         for number in 1..=3 {
             self.handle(route_event(number));
         }
@@ -129,8 +141,7 @@ fn a_full_leader_and_a_fault_of_this_host_start_no_countdown() {
 fn a_server_that_can_be_checked_ends_the_countdown() {
     let mut test = start();
     test.reject_all(LIMIT - 1);
-    test.check(3, Replica(Some(5)));
-    test.reject_for(&[LoginRejected; 2], 2);
+    test.admit_only(3, Replica(Some(5)), 2);
     assert_eq!((test.writer(), test.seconds_left()), (Some(1), None));
 }
 
@@ -179,22 +190,24 @@ fn a_restart_of_the_servers_does_not_interrupt_the_time() {
 fn the_next_agent_continues_the_countdown_and_keeps_the_writes_stopped() {
     for is_reboot in [false, true] {
         let mut test = start();
+        let mut clock = clock();
+        clock.now = test.now;
         test.reject_all(LIMIT - 100);
-        test.restart_after(90 * SECOND, is_reboot);
+        test.restart_after(&mut clock, 90 * SECOND, is_reboot);
         test.reject_all(1);
         assert_eq!((test.writer(), test.seconds_left()), (Some(1), Some(9)));
         test.reject_all(9);
-        test.restart_after(SECOND, is_reboot);
+        test.restart_after(&mut clock, SECOND, is_reboot);
         for number in 1..=3 {
             test.reject(number, LoginRejected);
             assert_eq!(test.writer(), None);
         }
-        test.restart_after(SECOND, is_reboot);
+        test.restart_after(&mut clock, SECOND, is_reboot);
         test.check(1, Leader(Some(5)));
         test.check(2, Replica(Some(5)));
         test.check(3, Replica(Some(5)));
         assert_eq!(test.writer(), Some(1));
-        test.restart_after(SECOND, is_reboot);
+        test.restart_after(&mut clock, SECOND, is_reboot);
         assert_eq!(test.seconds_left(), None);
     }
 }
@@ -230,10 +243,9 @@ fn a_replaced_leader_gets_no_writes_by_accepting_the_login_first() {
 #[test]
 fn a_server_that_goes_on_rejecting_only_delays_the_writes() {
     let mut test = stopped();
-    for _ in 0..8 {
-        test.check(1, Leader(Some(5)));
-        test.wait(SECOND);
-    }
+    test.admit_only(1, Leader(Some(5)), 6);
+    assert_eq!(test.writer(), None);
+    test.admit_only(1, Leader(Some(5)), 2);
     assert_eq!((test.writer(), test.seconds_left()), (Some(1), None));
 }
 
