@@ -95,9 +95,10 @@ fn standby(term: Option<u64>) -> TestAgent {
     test
 }
 
-/// Lets the checks pass, the probes get lost, and the sweeps find no connection.
+/// Lets the checks pass, the probes get lost, the sweeps find no connection, and a removed IPsec policy
+/// expire.
 fn settle(test: &mut TestAgent, term: Option<u64>) {
-    for _ in 0..20 {
+    for _ in 0..25 {
         for action in test.wait(TICK) {
             let mut actions = vec![action];
             while let Some(Action::ProbePaths(probes)) = actions.pop() {
