@@ -190,8 +190,9 @@ fn utf8_problem(error: &std::string::FromUtf8Error) -> Problem {
 fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Option<Config> {
     let mut fields = Fields::from_table(document, 0..0, "the file", problems);
     if fields.peek(Config::DROPPED_RULES_KEY).is_some() {
-        let reason = "`lb import` could not convert these rules, so other clients could connect; \
-                      replace them with allow, deny or a firewall, and then remove this line";
+        let reason = "`lb import` has left out these lines, which may keep clients out, encrypt, or set \
+                      a header; read their comments in this file, replace what you need, and then \
+                      remove this line";
         fields.report_unsupported_keys(&[Config::DROPPED_RULES_KEY], reason);
     }
     let interfaces = read_interfaces(&mut fields);
