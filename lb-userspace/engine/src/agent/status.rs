@@ -414,7 +414,13 @@ fn server_status(member: &Member, now: Instant) -> ServerStatus {
         state: member.state(),
         role: match (member.present_role(), &member.verdict.reason) {
             (Some(report), Reason::Follows(_)) if report.role == Role::Leader => Role::Replica,
-            _ if member.last_check.as_ref().is_some_and(|(it, _)| it.presumes_replica()) => Role::Replica,
+            _ if member
+                .last_check
+                .as_ref()
+                .is_some_and(|(it, _)| it.presumes_replica()) =>
+            {
+                Role::Replica
+            }
             (report, _) => report.map_or(Role::Unknown, |report| report.role),
         },
         term: member.present_role().and_then(|report| report.term),
