@@ -7,6 +7,7 @@ use std::path::Path;
 use lb_api::{Flows, path};
 use lb_config::{Config, ResolvedHosts};
 use lb_host::network::resolver::SystemResolver;
+use lb_host::network::sock_diag::DiagSocket;
 
 use super::{Failure, client};
 
@@ -43,19 +44,25 @@ pub(super) fn addresses_of_names(config: &Config) -> ResolvedHosts {
 /// serves. The wildcards and the private clients of `config` must be expanded.
 pub(super) fn find_refused(config: &Config, socket: &Path) -> Vec<String> {
     let defaults = config.services.values().filter(|it| it.rules.is_default);
-    let listeners = BTreeSet::from_iter(defaults.map(|it| it.listen));
+    let listeners = BTreeMap::from_iter(defaults.map(|it| (it.listen, &it.name)));
     if listeners.is_empty() {
         return Vec::new();
     }
     // An agent that does not answer may need the restart.
     let request = format!("{}?limit={FLOWS_MAX}", path::FLOWS);
     let flows = client::fetch(socket, &request).map_or_default(|it: Flows| it.flows);
+    let flows = flows.iter().map(|it| [it.vip, it.client]);
+    // In the mode `http`, a connection between two requests is no flow.
+    let sockets = DiagSocket::open().and_then(|it| it.connections());
     let is_private = |ip: &IpAddr| config.private_clients.iter().any(|it| it.contains(ip));
     let mut refused = BTreeMap::<_, BTreeSet<_>>::new();
-    for flow in &flows {
-        let client = flow.client.ip().to_canonical();
-        if listeners.contains(&flow.vip) && !is_private(&client) {
-            refused.entry(&flow.service).or_default().insert(client);
+    for [listen, client] in flows.chain(sockets.unwrap_or_default()) {
+        let client = client.ip().to_canonical();
+        if let Some(service) = listeners.get(&listen).filter(|_| !is_private(&client)) {
+            refused
+                .entry(service.without_address())
+                .or_default()
+                .insert(client);
         }
     }
     let problems = refused.into_iter().map(|(service, clients)| {

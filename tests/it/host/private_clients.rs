@@ -14,18 +14,21 @@ use crate::fixture::{Echo, Site, WAIT_TIMEOUT, ip};
 const PUBLIC: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 9);
 const ALLOW_ALL: &str = "allow = 'all'";
 
-/// Returns a connection from this address of the client, if a server answers it.
-fn connect(site: &Site, from: Ipv4Addr) -> Option<Echo> {
+/// Returns a connection from this address of the client.
+fn open(site: &Site, from: Ipv4Addr) -> Option<Echo> {
     let service = SocketAddr::from((address::BALANCER, 5000));
-    let connected = site
-        .client()
-        .enter(|| Echo::connect((from, 0).into(), service));
-    connected
-        .and_then(|mut echo| echo.ping().map(|_| echo))
-        .ok()
+    let connect = || Echo::connect((from, 0).into(), service);
+    site.client().enter(connect).ok()
 }
 
-fn check_default(mode: &str) {
+/// Like [`open`], if a server answers on the connection.
+fn connect(site: &Site, from: Ipv4Addr) -> Option<Echo> {
+    let mut echo = open(site, from)?;
+    echo.ping().ok().map(|()| echo)
+}
+
+/// Starts an agent that admits all clients, and then removes that line from its file.
+fn start(mode: &str) -> Site {
     let mut site = Site::builder().start();
     assert!(site.balancer.terminate().unwrap().success());
     ip(site.client(), &format!("address add {PUBLIC}/32 dev {NIC}"));
@@ -33,21 +36,21 @@ fn check_default(mode: &str) {
         site.lab.balancer(),
         &format!("route add {PUBLIC} dev {NIC}"),
     );
-    let configuration = &mut site.configuration;
-    configuration.pool = "system = 'raft'".to_owned();
-    configuration.write_service = format!("mode = '{mode}'\n{ALLOW_ALL}");
-    let open = configuration.to_toml();
-    let open = open.replace(&address::WRITE.to_string(), "*:5000");
-    site.balancer = Balancer::with_configuration(&site.lab, &open).unwrap();
-    site.balancer.start_process().unwrap();
     // The lab's firewall would refuse the public client by itself.
-    site.lab.balancer().enter(|| {
-        let mut nft = Command::new("nft");
-        assert!(nft.args(["flush", "ruleset"]).status().unwrap().success());
-    });
-    let mut public = wait_for(WAIT_TIMEOUT, || connect(&site, PUBLIC)).expect("all may connect");
+    let flush = || Command::new("nft").args(["flush", "ruleset"]).status();
+    assert!(site.lab.balancer().enter(flush).unwrap().success());
+    site.configuration.pool = "system = 'raft'".to_owned();
+    site.configuration.write_service = format!("mode = '{mode}'\n{ALLOW_ALL}");
+    let file = site.configuration.to_toml();
+    let file = file.replace(&address::WRITE.to_string(), "*:5000");
+    site.balancer = Balancer::with_configuration(&site.lab, &file).unwrap();
+    site.balancer.start_process().unwrap();
+    wait_for(WAIT_TIMEOUT, || open(&site, Ipv4Addr::UNSPECIFIED)).expect("the agent starts");
+    fs::write(site.balancer.configuration(), file.replace(ALLOW_ALL, "")).unwrap();
+    site
+}
 
-    fs::write(site.balancer.configuration(), open.replace(ALLOW_ALL, "")).unwrap();
+fn expect_failed_restart_check(site: &Site) {
     let mut check = Command::new(binaries::find("lb").unwrap());
     let pid = site.balancer.pid().unwrap().to_string();
     check.args(["check", "--restart", &pid]);
@@ -58,6 +61,12 @@ fn check_default(mode: &str) {
         problems.contains(&format!("such as {PUBLIC}")),
         "{problems}"
     );
+}
+
+fn check_default(mode: &str) {
+    let site = start(mode);
+    let mut public = wait_for(WAIT_TIMEOUT, || connect(&site, PUBLIC)).expect("all may connect");
+    expect_failed_restart_check(&site);
 
     site.balancer.reload().unwrap();
     public.ping().unwrap();
@@ -80,5 +89,13 @@ mod variants {
     fn the_proxy_refuses_public_clients_too() {
         privileged!();
         check_default("proxy");
+    }
+
+    #[test]
+    fn a_public_client_without_a_request_stops_an_upgrade() {
+        privileged!();
+        let site = start("http");
+        let _idle = wait_for(WAIT_TIMEOUT, || open(&site, PUBLIC)).expect("all may connect");
+        expect_failed_restart_check(&site);
     }
 }

@@ -28,6 +28,8 @@ const HEADER_LENGTH: usize = 16;
 const INODE: usize = 68;
 /// The state TCP_LISTEN, as a filter for requests.
 const LISTENING: u32 = 1 << 10;
+/// The state TCP_ESTABLISHED, as a filter for requests.
+const ESTABLISHED: u32 = 1 << 1;
 
 /// A netlink socket for sock_diag.
 #[derive(Debug)]
@@ -77,24 +79,39 @@ impl DiagSocket {
         })
     }
 
+    /// Returns the local and the remote address of each established TCP connection.
+    pub fn connections(&self) -> io::Result<Vec<[SocketAddr; 2]>> {
+        self.find_sockets(IPPROTO_TCP, ESTABLISHED, |_| true)
+    }
+
     fn find_listeners(
         &self,
         protocol: u8,
         has_inode: impl Fn(u32) -> bool,
     ) -> io::Result<Vec<SocketAddr>> {
-        let mut listeners = Vec::new();
+        let sockets = self.find_sockets(protocol, LISTENING, has_inode)?;
+        Ok(sockets.into_iter().map(|[local, _]| local).collect())
+    }
+
+    fn find_sockets(
+        &self,
+        protocol: u8,
+        states: u32,
+        has_inode: impl Fn(u32) -> bool,
+    ) -> io::Result<Vec<[SocketAddr; 2]>> {
+        let mut sockets = Vec::new();
         for family in [AF_INET, AF_INET6] {
             let mut body = vec![family, protocol, 0, 0];
-            body.extend(LISTENING.to_ne_bytes());
+            body.extend(states.to_ne_bytes());
             body.extend([0; SOCKET_ID_LENGTH]);
             self.send_message(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body)?;
             self.read_responses(|message| {
                 if u32_at(message, INODE).is_some_and(&has_inode) {
-                    listeners.extend(parse_addresses(message).map(|[local, _]| local));
+                    sockets.extend(parse_addresses(message));
                 }
             })?;
         }
-        Ok(listeners)
+        Ok(sockets)
     }
 
     /// Sends a request with this `body`.
