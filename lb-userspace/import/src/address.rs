@@ -231,6 +231,40 @@ impl ServerAddresses {
     }
 }
 
+/// A listener of the original on a specific address. It takes that address from a wildcard.
+#[derive(Debug)]
+pub(super) struct OwnAddress {
+    address: IpAddr,
+    ports: RangeInclusive<u16>,
+    line: Line,
+}
+
+impl OwnAddress {
+    /// Returns `None` for a wildcard, and for anything but an IP address with ports.
+    pub(super) fn of(spec: &AddressSpec, line: &Line) -> Option<Self> {
+        let address = spec.host.parse().ok();
+        Some(Self {
+            address: address.filter(|it: &IpAddr| !it.is_unspecified())?,
+            ports: parse_ports(&spec.port)?,
+            line: line.clone(),
+        })
+    }
+}
+
+/// Reports each listener that has no service, and whose clients a service on a wildcard would get.
+pub(super) fn report_opened_addresses(source: &mut SourceConfig) {
+    let listeners: BTreeSet<SocketAddr> = source.services.iter().map(|it| it.listen).collect();
+    for own in &source.own_addresses {
+        let wildcard = |port| lb_config::wildcard_of(SocketAddr::new(own.address, port));
+        let wildcards = listeners.range(wildcard(*own.ports.start())..=wildcard(*own.ports.end()));
+        let mut opened = wildcards.map(|it| SocketAddr::new(own.address, it.port()));
+        if opened.any(|it| !listeners.contains(&it)) {
+            let reason = "not imported, so the service on all addresses gets its clients";
+            own.line.warn_about_access(reason, &mut source.notes);
+        }
+    }
+}
+
 /// Removes the services that `lb` would reject because of their listener, and then unused pools.
 pub(super) fn remove_unusable_listeners(source: &mut SourceConfig) {
     let notes = &mut source.notes;

@@ -256,6 +256,7 @@ fn convert(
     ranges::limit_values(&mut source);
     proxy_mode::remove_chains(&mut source);
     address::remove_unusable_listeners(&mut source);
+    address::report_opened_addresses(&mut source);
     proxy_mode::select(&mut source);
     // IPVS counts connections for each address and port, like `lb`.
     if program != Program::Keepalived {

@@ -33,6 +33,8 @@ pub(super) struct SourceConfig {
     pub(super) log: Option<Log>,
     pub(super) pools: Vec<Pool>,
     pub(super) services: Vec<Service>,
+    /// The listeners of the original that have a specific address, also those without a service.
+    pub(super) own_addresses: Vec<crate::address::OwnAddress>,
     pub(super) socket: lb_config::HaproxySocket,
     pub(super) running: crate::RunningHaproxy,
     pub(super) statistics: Statistics,

@@ -7,7 +7,9 @@ use std::time::Duration;
 use lb_config::{Algorithm, BreakerKeys, ConnectionAction, Observe, ProxyVersion, SourceLimits};
 
 use super::access_rules::OrderedRules;
-use super::address::{AddressSpec, ServerAddresses, is_local_socket, parse_ports, parse_prefix};
+use super::address::{
+    AddressSpec, OwnAddress, ServerAddresses, is_local_socket, parse_ports, parse_prefix,
+};
 use super::blocks::{self, Directive, Syntax};
 use super::files::Files;
 use super::limits::Size;
@@ -108,6 +110,14 @@ pub(super) fn read(
     // A pool has one `send_proxy`, so an upstream becomes a pool for each value that it is used with.
     let mut used: BTreeMap<(String, Option<ProxyVersion>), Upstream> = BTreeMap::new();
     for server in servers {
+        for line in server
+            .listen
+            .iter()
+            .filter(|it| !it.words.iter().any(|word| word == "udp"))
+        {
+            let own = OwnAddress::of(&AddressSpec::parse(line.word(1)), line);
+            source.own_addresses.extend(own);
+        }
         let Some(target) = &server.proxy_pass else {
             server
                 .line

@@ -142,6 +142,8 @@ fn haproxy_rules_for_backends() {
             backend leader\n option httpchk GET /primary\n {SERVERS}
             backend guarded\n http-request deny unless {{ src 10.0.0.0/8 }}\n {SERVERS}
             backend other\n server c 10.0.0.3:80 check
+            backend off\n disabled\n {SERVERS}
+            backend parked\n default-server weight 0\n {SERVERS}
             backend closed\n http-request deny
             backend forbidden\n http-request return status 403
             backend page\n stats enable"
@@ -152,6 +154,8 @@ fn haproxy_rules_for_backends() {
         "use_backend forbidden if { path_beg /admin }\n default_backend all",
         "use_backend guarded if { path_beg /admin }\n default_backend all",
         "use_backend other if { path_beg /admin }\n default_backend all",
+        "use_backend off if { path_beg /admin }\n default_backend all",
+        "use_backend parked if { path_beg /admin }\n default_backend all",
         "use_backend same if !office\n default_backend all",
         "use_backend page unless office\n default_backend all",
         "use_backend leader if { hdr(x-token) a }\n default_backend all",
@@ -184,6 +188,24 @@ fn a_listener_that_replaces_another_one_keeps_no_client_out() {
 }
 
 #[test]
+fn a_dropped_listener_does_not_leave_its_address_to_a_wildcard() {
+    let haproxy = |lines: &str| format!("{}listen b\n {lines}", listen("tcp", ""));
+    let invalid = ["bind 203.0.113.1:80\n tcp-request connection reject"];
+    let harmless = [
+        "bind 203.0.113.1:81\n tcp-request connection reject",
+        "bind 203.0.113.1:80\n server c 10.0.0.3:80",
+        "bind 203.0.113.1:80\n disabled",
+    ];
+    expect(haproxy, &invalid, &harmless);
+    let nginx = |lines: &str| {
+        format!("stream {{ server {{ listen 80; proxy_pass 10.0.0.1:80; }} server {{ {lines} }} }}")
+    };
+    let invalid = ["listen 203.0.113.1:80; proxy_pass $by_client;"];
+    let harmless = ["listen 203.0.113.1:80; proxy_pass 10.0.0.2:80;"];
+    expect(nginx, &invalid, &harmless);
+}
+
+#[test]
 fn nginx_lines() {
     let file = |top: &str, line: &str| {
         format!("{top}\nstream {{ server {{ listen 80; proxy_pass 10.0.0.1:80; {line} }} }}")
@@ -196,6 +218,7 @@ fn nginx_lines() {
         "ssl_verify_client on;",
         "proxy_ssl on;",
         "js_preread main.check;",
+        "preread_by_lua_file check.lua;",
         "server_name db.example.com;",
         "limit_conn by_server 9;",
         "include /missing/acl.conf;",

@@ -2,6 +2,7 @@
 
 mod access;
 mod address_files;
+mod backends;
 mod check;
 mod conditional_blocks;
 mod conditions;
