@@ -66,10 +66,15 @@ pub(super) fn find_refused(config: &Config, socket: &Path) -> Vec<String> {
         }
     }
     let problems = refused.into_iter().map(|(service, clients)| {
+        // The running agent may be too old for the word "all", and has to accept the file, too.
+        let all = match clients.first().is_some_and(IpAddr::is_ipv6) {
+            true => "::/0",
+            false => "0.0.0.0/0",
+        };
         let clients = clients.iter().take(NAMED_CLIENTS).map(ToString::to_string);
         format!(
             "service {service}: without `allow`, it only admits private clients, but public ones are \
-             connected, such as {}; add allow = \"all\" to it, or their networks, as in allow = \
+             connected, such as {}; add allow = \"{all}\" to it, or their networks, as in allow = \
              [\"private\", \"NETWORK/LENGTH\"]",
             Vec::from_iter(clients).join(", ")
         )

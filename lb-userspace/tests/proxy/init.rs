@@ -65,8 +65,8 @@ fn the_file_for_a_private_server_only_allows_private_clients() {
 }
 
 /// Starts a server that answers each request of HTTP with the JSON for its path.
-fn json_server(page: impl Fn(&str) -> String + Send + 'static) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+fn json_server(address: &str, page: impl Fn(&str) -> String + Send + 'static) -> SocketAddr {
+    let listener = TcpListener::bind(address).unwrap();
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
@@ -83,7 +83,7 @@ fn json_server(page: impl Fn(&str) -> String + Send + 'static) -> SocketAddr {
 
 #[test]
 fn the_networks_from_which_consul_accepts_writes_become_the_clients() {
-    let consul = json_server(|_| {
+    let consul = json_server("127.0.0.1:0", |_| {
         r#"{"Config":{"Datacenter":"dc1","NodeID":"a"},"DebugConfig":{"AllowWriteHTTPFrom":["10.9.0.0/24"]},
             "Stats":{"raft":{"state":"Leader","term":"2","applied_index":"9"}}}"#
             .to_owned()
@@ -96,9 +96,12 @@ fn the_networks_from_which_consul_accepts_writes_become_the_clients() {
 
 #[test]
 fn a_server_that_no_member_list_names_comes_with_the_advice_to_name_all() {
-    let standby = json_server(|path| match path {
+    let standby = json_server("127.0.0.1:0", |path| match path {
         "/v1/sys/leader" => r#"{"leader_address":"http://127.0.0.2:8200"}"#.to_owned(),
         _ => r#"{"standby":true,"sealed":false,"cluster_id":"a"}"#.to_owned(),
+    });
+    json_server(&format!("127.0.0.2:{}", standby.port()), |_| {
+        r#"{"standby":false,"sealed":false,"cluster_id":"a"}"#.to_owned()
     });
     let (file, report) =
         crate::own_service::http_option::run_init(&[format!("vault://{standby}")], &[]);

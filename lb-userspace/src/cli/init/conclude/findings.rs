@@ -63,6 +63,7 @@ fn describe_client_list(survey: &Survey) -> Option<String> {
     let reason = "Behind lb, all clients have its address, so only `allow` can restrict them.";
     match survey.admitted_clients.as_deref() {
         Some([]) => None,
+        Some(networks) if networks.iter().any(|it| it.prefix_len() == 0) => None,
         Some(_) => Some(format!(
             "The servers have {setting}. {reason} It gets those networks, unless you give --allow."
         )),
