@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use crate::{Record, RequestCounters};
 
 /// The ends of a client's connection.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses {
     /// The client.
     pub client: SocketAddr,

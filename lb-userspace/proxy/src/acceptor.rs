@@ -10,6 +10,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use lb_http::Addresses;
 use lb_kernel::firewall::ListenerFilter;
 use lb_kernel::tables::canonical_socket_address;
 use rustix::event::epoll::{self, EventFlags};
@@ -17,7 +18,6 @@ use tracing::{debug, warn};
 
 use super::connection::{Client, Connection};
 use super::event_loop::{EventLoop, Token};
-use super::policy::Request;
 use super::sockets::{accept, set_options};
 use super::tables::now_us;
 use super::worker::Command;
@@ -219,7 +219,7 @@ fn identify(
     };
     Some(Client {
         socket,
-        request: Request {
+        request: Addresses {
             client: SocketAddr::new(client.ip(), client.port()),
             source,
             listen,

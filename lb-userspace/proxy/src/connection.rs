@@ -11,6 +11,7 @@ use lb_common::tables::verdict::Reason;
 use lb_common::wire::proxy_header::Header;
 use lb_engine::durations::SHORT_SILENCE;
 use lb_engine::sessions::{LARGE_ANSWER, Silence};
+use lb_http::Addresses;
 use lb_kernel::clock;
 use lb_kernel::flows::{self, ConnectionState};
 use rustix::net::{Shutdown, shutdown};
@@ -23,7 +24,7 @@ use super::machine::relay::Relay;
 use super::machine::setup::Setup;
 use super::machine::{End, Readiness, Step};
 use super::orders::Orders;
-use super::policy::{Assignment, Lease, Request};
+use super::policy::{Assignment, Lease};
 use super::socket_queues::{arrivals, has_queued_bytes, since_last_data};
 use super::sockets::{acknowledge, reset_on_close, set_options};
 use super::stream::Stream;
@@ -40,7 +41,7 @@ const SERVER_FIN_SAMPLE_US: u64 = 500_000;
 /// A client, before it belongs to a thread.
 pub(super) struct Client {
     pub(super) socket: OwnedFd,
-    pub(super) request: Request,
+    pub(super) request: Addresses,
     /// True until the client's header of the PROXY protocol was read.
     pub(super) needs_header: bool,
     /// True if the connection has counted against the client's rate limit.

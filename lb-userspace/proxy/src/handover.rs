@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,13 +20,13 @@ use lb_common::tables::verdict::Reason;
 use lb_config::Mode;
 use lb_engine::{KernelTables, NextHop, ServiceEntry, Settings, TargetEntry};
 use lb_host::process::descriptor_store;
-use lb_http::Tunnel;
+use lb_http::{Addresses, Tunnel};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use super::Listeners;
 use super::connection::{Client, Connection, Parts, Progress, Server};
-use super::policy::{Assignment, Lease, Policy, Request};
+use super::policy::{Assignment, Lease, Policy};
 use super::sockets::set_options;
 use super::stream::Stream;
 use super::tables::now_us;
@@ -154,9 +154,19 @@ struct SavedTarget {
     accepts: bool,
 }
 
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Addresses")]
+struct SavedAddresses {
+    client: SocketAddr,
+    source: IpAddr,
+    listen: SocketAddr,
+    destination: SocketAddr,
+}
+
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct SavedConnection {
-    request: Request,
+    #[serde(with = "SavedAddresses")]
+    request: Addresses,
     needs_header: bool,
     is_counted: bool,
     accepted_us: u64,
@@ -238,7 +248,7 @@ impl KeptConnection {
     /// Returns a connection of the mode `http` that is between two requests.
     pub(super) fn of_http(client: lb_http::Client) -> Self {
         let saved = SavedConnection {
-            request: client.addresses.into(),
+            request: client.addresses,
             needs_header: client.needs_header,
             is_counted: client.is_counted,
             accepted_us: now_us(),

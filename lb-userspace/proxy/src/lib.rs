@@ -107,7 +107,7 @@ impl Shared {
         lb_http::Client {
             vip: self.settings().vip_of(&client),
             socket: client.socket,
-            addresses: client.request.into(),
+            addresses: client.request,
             pending,
             needs_header: client.needs_header,
             is_counted: client.is_counted,

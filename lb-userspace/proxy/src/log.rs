@@ -12,10 +12,11 @@ use lb_common::tables::log::{EndKind, EndedConnection, LogCounters, LogSampling}
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::addr::{Ipv4, Ipv6, Port};
+use lb_http::Addresses;
 use lb_kernel::tables::mapped_address;
 use parking_lot::Mutex;
 
-use super::policy::{Assignment, Policy, Request};
+use super::policy::{Assignment, Policy, key};
 use super::tables::now_us;
 
 /// Maximum number of records that wait for the log's thread. Further records are lost, and counted.
@@ -100,7 +101,7 @@ fn parts(address: Option<SocketAddr>) -> (Ipv6, Port) {
 
 /// A connection that has ended.
 pub(super) struct Record {
-    pub(super) request: Request,
+    pub(super) request: Addresses,
     pub(super) end: EndKind,
     /// Why the connection was not established, or [`Reason::Truncated`], which has the number 0.
     pub(super) reason: Reason,
@@ -168,8 +169,8 @@ impl LogBuffer {
             _ => sampling.ended,
         };
         let is_logged = match record.request.source.is_ipv4() {
-            true => is_sampled(one_in, &record.request.key::<Ipv4>()),
-            false => is_sampled(one_in, &record.request.key::<Ipv6>()),
+            true => is_sampled(one_in, &key::<Ipv4>(&record.request)),
+            false => is_sampled(one_in, &key::<Ipv6>(&record.request)),
         };
         if is_logged {
             self.push(record.to_entry(policy).into());
@@ -189,7 +190,7 @@ impl LogBuffer {
 
 impl Record {
     /// Returns the record of a connection that is rejected now.
-    pub(super) fn refused(request: Request, reason: Reason) -> Self {
+    pub(super) fn refused(request: Addresses, reason: Reason) -> Self {
         Self {
             request,
             end: EndKind::Failed,

@@ -11,6 +11,7 @@ use lb_common::tables::verdict::Reason;
 use lb_common::wire::proxy_header::{self, ParseError};
 use lb_engine::retry::Refusal;
 use lb_engine::{ClientFailure, Event};
+use lb_http::Addresses;
 use lb_kernel::clock;
 use rustix::net::{Shutdown, shutdown};
 use tracing::debug;
@@ -20,7 +21,7 @@ use super::event_loop::Context;
 use super::machine::relay::Wire;
 use super::machine::setup::{Choice, Surroundings};
 use super::machine::{End, Failure, Read};
-use super::policy::{Assignment, Lease, Request};
+use super::policy::{Assignment, Lease};
 use super::socket_queues::is_sending;
 use super::sockets::{finish_connect, start_connect};
 use super::stream::Broken;
@@ -150,7 +151,7 @@ impl Surroundings for Orders<'_> {
         client.needs_header = false;
         if let Some((address, destination)) = header.addresses {
             let source = address.ip().to_canonical();
-            client.request = Request {
+            client.request = Addresses {
                 client: SocketAddr::new(source, address.port()),
                 source,
                 destination,

@@ -31,48 +31,31 @@ use lb_common::wire::frame::Segment;
 use lb_config::Mode;
 use lb_engine::KernelTables;
 use lb_engine::retry::Refusal;
+use lb_http::Addresses;
 use lb_kernel::clock;
 use lb_kernel::counters::{Counts, at_index};
 use lb_kernel::denied::LastDenial;
 use lb_kernel::sockets::ProxyHook;
 use lb_kernel::tables::{Family, mapped_address};
 use parking_lot::{Mutex, MutexGuard};
-use serde::{Deserialize, Serialize};
 use tracing::debug;
 
 use super::tables::{MemoryTables, TargetState, now_us};
 
-/// The client of a connection, and its service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Request {
-    /// The client.
-    pub(super) client: SocketAddr,
-    /// The address to which rules and limits apply. It differs from that of `client` for a client
-    /// that the hook in `connect()` has sent to the proxy.
-    pub(super) source: IpAddr,
-    /// The address and port of the service.
-    pub(super) listen: SocketAddr,
-    /// The address that the client has connected to. It differs from `listen` behind another
-    /// balancer.
-    pub(super) destination: SocketAddr,
+/// Returns the key that the policy hashes. An address of another family than `A` is all zeros.
+pub(super) fn key<A: Family>(request: &Addresses) -> FlowKey<A> {
+    FlowKey {
+        source: A::from_ip(request.source).unwrap_or_default(),
+        destination: A::from_ip(request.listen.ip()).unwrap_or_default(),
+        source_port: Port::new(request.client.port()),
+        destination_port: Port::new(request.listen.port()),
+    }
 }
 
-impl Request {
-    /// Returns the key that the policy hashes. An address of another family than `A` is all zeros.
-    pub(super) fn key<A: Family>(&self) -> FlowKey<A> {
-        FlowKey {
-            source: A::from_ip(self.source).unwrap_or_default(),
-            destination: A::from_ip(self.listen.ip()).unwrap_or_default(),
-            source_port: Port::new(self.client.port()),
-            destination_port: Port::new(self.listen.port()),
-        }
-    }
-
-    fn syn<A: Family>(&self) -> Segment<A> {
-        Segment {
-            key: self.key(),
-            ..Segment::default()
-        }
+fn syn<A: Family>(request: &Addresses) -> Segment<A> {
+    Segment {
+        key: key(request),
+        ..Segment::default()
     }
 }
 
@@ -180,7 +163,7 @@ impl Policy {
     /// Selects a server that is not in `tried`.
     pub(super) fn admit(
         self: &Arc<Self>,
-        request: &Request,
+        request: &Addresses,
         tried: &TriedServers,
     ) -> Result<Lease, Refusal> {
         let cookie = self.new_cookie();
@@ -203,7 +186,7 @@ impl Policy {
             (None, IpAddr::V4(_)) => connect::admit(
                 &*tables,
                 cookie,
-                &request.syn::<Ipv4>(),
+                &syn::<Ipv4>(request),
                 &service,
                 tried,
                 now,
@@ -211,7 +194,7 @@ impl Policy {
             (None, IpAddr::V6(_)) => connect::admit(
                 &*tables,
                 cookie,
-                &request.syn::<Ipv6>(),
+                &syn::<Ipv6>(request),
                 &service,
                 tried,
                 now,
@@ -238,7 +221,7 @@ impl Policy {
     /// Returns the lease for a connection of the previous agent, unless its target is gone.
     pub(super) fn adopt(
         self: &Arc<Self>,
-        request: &Request,
+        request: &Addresses,
         cookie: SocketCookie,
         (target, server): (TargetId, SocketAddr),
     ) -> Option<Lease> {
@@ -446,13 +429,13 @@ fn assignment(tables: &MemoryTables, target: TargetId) -> Option<Assignment> {
 fn admit_in_kernel(
     hook: &ProxyHook,
     cookie: SocketCookie,
-    request: &Request,
+    request: &Addresses,
     tried: &TriedServers,
 ) -> Result<TargetId, Reason> {
     let key = FlowKey {
         source: mapped_address(request.source),
         destination: mapped_address(request.listen.ip()),
-        ..request.key()
+        ..key(request)
     };
     let tried = *tried;
     match hook.admit(&ProxyRequest { cookie, key, tried }) {

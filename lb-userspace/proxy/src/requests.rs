@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::handover::KeptConnection;
 use super::log;
 use super::log::LogBuffer;
-use super::policy::{Lease, Policy, Request};
+use super::policy::{Lease, Policy};
 use super::sockets::allow_foreign_source;
 use super::tables::now_us;
 use super::waiting::{self, Ticket};
@@ -45,42 +45,6 @@ pub(super) struct Lender {
 
 /// The [`lb_http::Balancer`].
 pub(super) struct SharedLender(pub(super) Arc<Lender>);
-
-impl From<Addresses> for Request {
-    fn from(
-        Addresses {
-            client,
-            source,
-            listen,
-            destination,
-        }: Addresses,
-    ) -> Self {
-        Self {
-            client,
-            source,
-            listen,
-            destination,
-        }
-    }
-}
-
-impl From<Request> for Addresses {
-    fn from(
-        Request {
-            client,
-            source,
-            listen,
-            destination,
-        }: Request,
-    ) -> Self {
-        Self {
-            client,
-            source,
-            listen,
-            destination,
-        }
-    }
-}
 
 impl Lender {
     fn lend(self: &Arc<Self>, lease: Lease) -> Box<dyn lb_http::Lease> {
@@ -120,17 +84,14 @@ impl Lender {
 
 impl lb_http::Balancer for SharedLender {
     fn admit(&self, client: &Addresses, is_counted: bool) -> Result<Box<dyn Send>, Refusal> {
-        Ok(Box::new(
-            self.0.policy.admit_client(&(*client).into(), is_counted)?,
-        ))
+        Ok(Box::new(self.0.policy.admit_client(client, is_counted)?))
     }
 
     fn reject(&self, client: &Addresses, reason: Reason) {
         self.0.policy.count_at(client.listen, reason);
-        self.0.log.add(
-            &log::Record::refused((*client).into(), reason),
-            &self.0.policy,
-        );
+        self.0
+            .log
+            .add(&log::Record::refused(*client, reason), &self.0.policy);
     }
 
     fn prepare_reset(&self, socket: BorrowedFd<'_>) {
@@ -142,11 +103,9 @@ impl lb_http::Balancer for SharedLender {
         client: &Addresses,
         choice: Choice<'_>,
     ) -> Result<Box<dyn lb_http::Lease>, NoServer> {
-        Ok(self.0.lend(
-            self.0
-                .policy
-                .admit_request(&(*client).into(), choice, false)?,
-        ))
+        Ok(self
+            .0
+            .lend(self.0.policy.admit_request(client, choice, false)?))
     }
 
     fn wait(
@@ -157,9 +116,9 @@ impl lb_http::Balancer for SharedLender {
     ) -> Pin<Box<dyn Future<Output = Result<Box<dyn lb_http::Lease>, Reason>>>> {
         let (lender, request) = (
             Arc::clone(&self.0),
-            Request {
+            Addresses {
                 listen: targets,
-                ..(*client).into()
+                ..*client
             },
         );
         lender.policy.count_at(client.listen, Reason::Queued);

@@ -11,14 +11,14 @@ use lb_common::tables::tried::TriedServers;
 use lb_common::tables::verdict::Reason;
 use lb_engine::queue::{Attempt, Connection, Stage};
 use lb_engine::retry::Refusal;
-use lb_http::{Choice, NoServer};
+use lb_http::{Addresses, Choice, NoServer};
 use lb_kernel::queue::QueueReader;
 use lb_kernel::tables::mapped_address;
 use parking_lot::Mutex;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
 
-use super::policy::{Lease, Policy, Request};
+use super::policy::{Lease, Policy};
 use super::worker::{Command, Mailbox};
 
 /// A server that has refused a connection is tried again after this time.
@@ -62,7 +62,7 @@ pub(super) enum Message {
 }
 
 pub(super) struct Waiter {
-    request: Request,
+    request: Addresses,
     is_request: bool,
     tried: TriedServers,
     /// The time of the last message or admission.
@@ -98,7 +98,7 @@ impl Waiter {
 }
 
 impl Ticket {
-    pub(super) fn new(queue: &mpsc::UnboundedSender<Message>, request: &Request) -> Self {
+    pub(super) fn new(queue: &mpsc::UnboundedSender<Message>, request: &Addresses) -> Self {
         Self {
             stage: Arc::new(Mutex::new(Stage::Unanswered)),
             queue: queue.clone(),
@@ -113,7 +113,7 @@ impl Ticket {
 
     /// Returns the ticket for a request of the mode `http`. The queue must not take it for an earlier
     /// request of the same connection, so its key has a number.
-    pub(super) fn for_request(queue: &mpsc::UnboundedSender<Message>, request: &Request) -> Self {
+    pub(super) fn for_request(queue: &mpsc::UnboundedSender<Message>, request: &Addresses) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let (mut ticket, client) = (Self::new(queue, request), request.client);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -126,7 +126,7 @@ impl Ticket {
     /// Asks for a server. `reason` is why there is none now. The answer wakes the connection at `place`.
     pub(super) fn join(
         &mut self,
-        request: Request,
+        request: Addresses,
         tried: TriedServers,
         reason: Reason,
         place: Option<(Mailbox, usize)>,

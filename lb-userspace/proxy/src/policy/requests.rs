@@ -14,11 +14,11 @@ use lb_common::tables::verdict::Reason;
 use lb_common::tables::{Selection, SharedSelection as _, SourceEntry as _};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 use lb_engine::retry::Refusal;
-use lb_http::{Choice, NoServer};
+use lb_http::{Addresses, Choice, NoServer};
 use lb_kernel::clock;
 use lb_kernel::tables::Family;
 
-use super::{Counted, Lease, Policy, Request, assignment};
+use super::{Counted, Lease, Policy, assignment, syn};
 use crate::tables::{MemoryTables, Source};
 
 /// The connection of a client counts as open until this is dropped.
@@ -45,11 +45,11 @@ fn refusal(service: &Service, reason: Reason) -> Refusal {
 /// Checks the rules and limits, and returns the client's entry, if the service limits its clients.
 fn check_client<A: Family>(
     tables: &MemoryTables,
-    request: &Request,
+    request: &Addresses,
     service: &Service,
     tried: &TriedServers,
 ) -> Result<Option<Source>, Reason> {
-    let syn = request.syn::<A>();
+    let syn = syn::<A>(request);
     check_limits(tables, &syn, service, tried)?;
     Ok(Selection::<A>::find_source(
         tables,
@@ -61,7 +61,7 @@ impl Policy {
     /// Admits a connection without a server. `is_counted` is true if it has counted against the rate limit.
     pub(crate) fn admit_client(
         self: &Arc<Self>,
-        request: &Request,
+        request: &Addresses,
         is_counted: bool,
     ) -> Result<ClientLease, Refusal> {
         let tables = self.tables();
@@ -98,7 +98,7 @@ impl Policy {
     /// Selects a server for a request. `is_queued` is true if it is its turn in the queue.
     pub(crate) fn admit_request(
         self: &Arc<Self>,
-        request: &Request,
+        request: &Addresses,
         choice: Choice<'_>,
         is_queued: bool,
     ) -> Result<Lease, NoServer> {
@@ -115,10 +115,10 @@ impl Policy {
         ) {
             (Some(target), _) => Ok(target),
             (None, IpAddr::V4(_)) => {
-                connect::select(&*tables, &request.syn::<Ipv4>(), &service, &tried, now)
+                connect::select(&*tables, &syn::<Ipv4>(request), &service, &tried, now)
             }
             (None, IpAddr::V6(_)) => {
-                connect::select(&*tables, &request.syn::<Ipv6>(), &service, &tried, now)
+                connect::select(&*tables, &syn::<Ipv6>(request), &service, &tried, now)
             }
         };
         let target = target.map_err(refused)?;
