@@ -103,6 +103,9 @@ pub trait Balancer: Send + Sync {
     fn reject(&self, client: &Addresses, reason: Reason);
     /// Lets a socket send its RST although its address has left this host.
     fn prepare_reset(&self, socket: BorrowedFd<'_>);
+    /// Reserves a file descriptor for a connection to a server, until the result is dropped. `None` if none
+    /// is left.
+    fn reserve_descriptor(&self) -> Option<Box<dyn Send>>;
     /// Selects a server for a request.
     ///
     /// # Errors

@@ -135,7 +135,7 @@ pub(super) fn for_http(
         let Some(client) = identify(&shared, key, socket, address) else {
             return Ok(None);
         };
-        if shared.connection_count() >= shared.connections_max {
+        if !shared.has_room() {
             shared.http.make_room(client.request.listen);
             client.reject(&shared);
         } else if shared.is_http(&client) {
@@ -156,7 +156,7 @@ pub(super) fn for_http(
 /// If the proxy has used its share of the file descriptors, the connection is rejected.
 fn distribute(client: Client, event_loop: &mut EventLoop) {
     let shared = &event_loop.context.shared;
-    if shared.connection_count() >= shared.connections_max {
+    if !shared.has_room() {
         return client.reject(shared);
     }
     if shared.is_http(&client) {

@@ -13,6 +13,7 @@
 
 mod acceptor;
 mod connection;
+mod descriptors;
 mod event_loop;
 mod handover;
 mod idle;
@@ -33,11 +34,12 @@ mod worker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::num::NonZero;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::{io, thread};
 
 use connection::Client;
+use descriptors::{ClientCounts, Descriptors};
 pub use handover::Inheritance;
 use handover::KeptConnection;
 use lb_api::{Concern, Urgency};
@@ -84,8 +86,7 @@ enum Listening {
 struct Shared {
     policy: Arc<Policy>,
     settings: Mutex<Arc<Settings>>,
-    /// The number of connections that the proxy has file descriptors for.
-    connections_max: usize,
+    descriptors: Descriptors,
     queue: mpsc::UnboundedSender<waiting::Message>,
     events: mpsc::Sender<Event>,
     log: Arc<LogBuffer>,
@@ -122,12 +123,17 @@ impl Shared {
         self.settings.lock().of(listen)
     }
 
-    fn connection_count(&self) -> usize {
+    fn clients(&self) -> ClientCounts {
         let counts = self.mailboxes.iter().map(Mailbox::connections);
-        counts
-            .map(|count| count.load(Ordering::Relaxed))
-            .sum::<usize>()
-            + self.http.connection_count()
+        ClientCounts {
+            relayed: counts.map(|count| count.load(Ordering::Relaxed)).sum(),
+            http: self.http.connection_count(),
+        }
+    }
+
+    /// Returns true if the proxy has the file descriptors for another client.
+    fn has_room(&self) -> bool {
+        self.descriptors.room(self.clients()) > 0
     }
 
     /// Makes all connections look at the state of their target.
@@ -198,16 +204,16 @@ impl Proxy {
             mailboxes: mailboxes.collect::<io::Result<_>>()?,
             awaited_checks: Mutex::default(),
         });
-        let shared = Arc::new(Shared {
+        let shared = Arc::new_cyclic(|shared| Shared {
             policy: Arc::clone(&policy),
             settings: Mutex::default(),
-            connections_max: budget.proxied,
+            descriptors: Descriptors::new(budget.proxied),
             queue,
             events,
             log: Arc::clone(&lender.log),
             mailboxes: lender.mailboxes.clone(),
             detours,
-            http: HttpProxy::new(SharedLender(Arc::clone(&lender))),
+            http: HttpProxy::new(SharedLender(Arc::clone(&lender), Weak::clone(shared))),
             lender,
         });
         let pipes = (budget.pipes / threads).min(stream::PIPES_MAX);
@@ -397,7 +403,7 @@ impl Proxy {
                 .cookie()
                 .map_or(self.workers.first(), |_| workers.next());
             if let Some(worker) = worker {
-                worker.send(Command::Resume(Box::new(connection)));
+                worker.resume(connection);
             }
         }
         self.workers[0].send(Command::Listen(all));
@@ -595,7 +601,7 @@ impl ProxyReader {
 
     /// Returns the number of connections, including those that wait for a server.
     pub fn connection_count(&self) -> u64 {
-        self.0.connection_count() as u64
+        self.0.clients().total() as u64
     }
 
     /// Returns the number of connections that end if the VIPs move to a peer.
@@ -648,9 +654,9 @@ impl ProxyReader {
 
     /// Returns a message for the operator if the proxy is short of file descriptors.
     pub fn concern(&self) -> Option<Concern> {
-        let open = self.0.connection_count();
-        let left = self.0.connections_max.saturating_sub(open);
-        (left * 9 < open).then(|| Concern {
+        let (descriptors, clients) = (&self.0.descriptors, self.0.clients());
+        let (open, left) = (clients.total(), descriptors.room(clients));
+        descriptors.is_nearly_full(clients).then(|| Concern {
             urgency: Urgency::Soon,
             what: format!(
                 "The proxy has {open} connections, and file descriptors for {left} more; further \

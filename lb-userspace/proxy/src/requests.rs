@@ -5,8 +5,8 @@
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use lb_common::tables::service::ServiceId;
@@ -21,13 +21,13 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::handover::KeptConnection;
-use super::log;
 use super::log::LogBuffer;
 use super::policy::{Lease, Policy};
 use super::sockets::allow_foreign_source;
 use super::tables::now_us;
 use super::waiting::{self, Ticket};
-use super::worker::{Command, Mailbox};
+use super::worker::Mailbox;
+use super::{Shared, log};
 
 /// Least time between two reports that a target turns requests away. More could fill the channel of events.
 const REPORT_INTERVAL_US: u64 = 10_000;
@@ -44,7 +44,7 @@ pub(super) struct Lender {
 }
 
 /// The [`lb_http::Balancer`].
-pub(super) struct SharedLender(pub(super) Arc<Lender>);
+pub(super) struct SharedLender(pub(super) Arc<Lender>, pub(super) Weak<Shared>);
 
 impl Lender {
     fn lend(self: &Arc<Self>, lease: Lease) -> Box<dyn lb_http::Lease> {
@@ -96,6 +96,11 @@ impl lb_http::Balancer for SharedLender {
 
     fn prepare_reset(&self, socket: BorrowedFd<'_>) {
         allow_foreign_source(socket);
+    }
+
+    fn reserve_descriptor(&self) -> Option<Box<dyn Send>> {
+        let shared = self.1.upgrade()?;
+        Some(Box::new(shared.descriptors.reserve(shared.clients())?))
     }
 
     fn select(
@@ -224,7 +229,7 @@ impl lb_http::Lease for RequestLease {
             && let Some(connection) =
                 KeptConnection::of_tunnel(tunnel, &self.lease, &self.lender.policy)
         {
-            mailbox.send(Command::Resume(Box::new(connection)));
+            mailbox.resume(connection);
         }
     }
 }

@@ -33,7 +33,7 @@ pub(super) enum Command {
     Listen(BTreeMap<Listening, Arc<TcpListener>>),
     /// Serve a connection that another thread has accepted, and has added to this thread's count.
     Serve(Client),
-    /// Continue a connection of the previous agent.
+    /// Continue a connection of the previous agent, or an upgraded one. This thread's count has it.
     Resume(Box<KeptConnection>),
     /// The queue has answered the connection at this place.
     Wake(usize),
@@ -81,6 +81,13 @@ impl Mailbox {
         }
     }
 
+    /// Gives a connection to the thread. It counts at once, so that no other connection takes its file
+    /// descriptors on the way.
+    pub(super) fn resume(&self, connection: KeptConnection) {
+        self.connections().fetch_add(1, Ordering::Relaxed);
+        self.send(Command::Resume(Box::new(connection)));
+    }
+
     /// Returns the number of the thread's connections.
     pub(super) fn connections(&self) -> &AtomicUsize {
         &self.0.connections
@@ -126,6 +133,10 @@ impl Worker {
 
     pub(super) fn send(&self, command: Command) {
         self.mailbox.send(command);
+    }
+
+    pub(super) fn resume(&self, connection: KeptConnection) {
+        self.mailbox.resume(connection);
     }
 
     /// Returns when the thread accepts no more connections.
@@ -204,16 +215,11 @@ fn resume(connection: KeptConnection, event_loop: &mut EventLoop) {
             let pending = std::mem::take(&mut parts.streams[End::Client].pending);
             shared.http.serve(shared.to_http(parts.client, pending));
         }
-        Ok(connection) => {
-            event_loop
-                .context
-                .mailbox
-                .connections()
-                .fetch_add(1, Ordering::Relaxed);
-            event_loop.add(connection);
-        }
+        Ok(connection) => return event_loop.add(connection),
         Err(error) => warn!(%error, "cannot continue a connection of the previous agent"),
     }
+    let count = event_loop.context.mailbox.connections();
+    count.fetch_sub(1, Ordering::Relaxed);
 }
 
 fn stop(event_loop: &mut EventLoop, keep: bool) -> Vec<KeptConnection> {
