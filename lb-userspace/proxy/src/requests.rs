@@ -47,11 +47,16 @@ pub(super) struct Lender {
 pub(super) struct SharedLender(pub(super) Arc<Lender>, pub(super) Weak<Shared>);
 
 impl Lender {
-    fn lend(self: &Arc<Self>, lease: Lease) -> Box<dyn lb_http::Lease> {
+    fn lend(
+        self: &Arc<Self>,
+        lease: Lease,
+        ticket: Option<Box<Ticket>>,
+    ) -> Box<dyn lb_http::Lease> {
         lease.assignment.state.opened.fetch_add(1, Relaxed);
         Box::new(RequestLease {
             lease,
             lender: Arc::clone(self),
+            ticket,
         })
     }
 
@@ -108,9 +113,8 @@ impl lb_http::Balancer for SharedLender {
         client: &Addresses,
         choice: Choice<'_>,
     ) -> Result<Box<dyn lb_http::Lease>, NoServer> {
-        Ok(self
-            .0
-            .lend(self.0.policy.admit_request(client, choice, false)?))
+        let lease = self.0.policy.admit_request(client, choice, false)?;
+        Ok(self.0.lend(lease, None))
     }
 
     fn wait(
@@ -131,8 +135,7 @@ impl lb_http::Balancer for SharedLender {
             let mut ticket = Ticket::for_request(&lender.queue, &request);
             ticket.join(request, TriedServers::QUEUED, reason, None);
             let lease = ticket.wait().await?;
-            ticket.set_open();
-            Ok(lender.lend(lease))
+            Ok(lender.lend(lease, Some(Box::new(ticket))))
         })
     }
 
@@ -157,6 +160,15 @@ impl lb_http::Balancer for SharedLender {
 struct RequestLease {
     lease: Lease,
     lender: Arc<Lender>,
+    /// The queue limits the handshakes of the requests that it has admitted.
+    ticket: Option<Box<Ticket>>,
+}
+
+impl Drop for RequestLease {
+    fn drop(&mut self) {
+        // Otherwise, the queue would count a request whose server has refused it as given up.
+        self.ticket.iter().for_each(|ticket| ticket.set_open());
+    }
 }
 
 impl lb_http::Lease for RequestLease {
@@ -181,6 +193,7 @@ impl lb_http::Lease for RequestLease {
     }
 
     fn count_connected(&self, handshake: Option<Duration>) {
+        self.ticket.iter().for_each(|ticket| ticket.set_open());
         self.lease
             .assignment
             .state

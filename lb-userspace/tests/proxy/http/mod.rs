@@ -5,6 +5,7 @@ mod forwarded_for;
 mod http2;
 mod imported;
 mod operations;
+mod queue;
 mod repeats;
 mod reuse;
 mod unchanged;
