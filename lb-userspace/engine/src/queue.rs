@@ -2,7 +2,8 @@
 //!
 //! The kernel program drops their SYNs and reports them. [`Queues::run_round`] tries the
 //! connections again, in the order of their arrival, and rejects those that have waited for too
-//! long. The shell calls it every [`ROUND`] while connections wait.
+//! long. The shell calls it every [`ROUND`] while connections wait, and
+//! [`Queues::fill_places`] in between.
 //!
 //! Several handshakes may be in progress when a connection limit only allows one more connection.
 //! The connections that exceed the limit then wait in the queue, which stores the last packet of
@@ -347,6 +348,25 @@ impl Queues {
         ended
     }
 
+    /// Runs a round only for the queues that have found their servers or their service full. Call it
+    /// when the proxy has freed a place or added a connection: a request can take less time than a
+    /// [`ROUND`]. Queues can share a limit, so the queue with the longest wait comes first.
+    pub fn fill_places(&mut self, now: Instant, admitter: &mut impl Admitter) -> Vec<Wait> {
+        let full = self.queues.iter_mut().filter(|(_, queue)| queue.is_full);
+        let full = full.filter_map(|(&service, queue)| {
+            let (_, first) = queue.waiting.by_number().first_key_value()?;
+            Some((first.since, service, queue))
+        });
+        let (mut full, mut ended) = (full.collect::<Vec<_>>(), Vec::new());
+        full.sort_by_key(|&(since, ..)| since);
+        for (_, service, queue) in full {
+            queue.run_round(now, admitter);
+            let service = self.wildcards.get(&service).map_or(service, |it| it[0]);
+            ended.extend(queue.take_ended_wait(now, service));
+        }
+        ended
+    }
+
     /// Returns the state of all queues, by address and port of the service.
     pub fn status(&self, now: Instant) -> BTreeMap<SocketAddr, QueueStatus> {
         let queues = self.queues.iter();
@@ -388,6 +408,8 @@ struct Queue {
     last_paused: Option<Instant>,
     /// The last round that has found the servers or the service full.
     last_full: Option<Instant>,
+    /// True from such a round until a round finds no server. A new leader only gets the regular rounds.
+    is_full: bool,
     /// Since when the rounds have found no server.
     no_server_since: Option<Instant>,
     pace: Option<Pace>,
@@ -613,11 +635,11 @@ impl Queue {
                     self.wait.begun.get_or_insert(since);
                     self.wait.resumed_after = None;
                     self.no_server_since.get_or_insert(now);
-                    self.pace = None;
+                    (self.pace, self.is_full) = (None, false);
                     break;
                 }
                 Attempt::Full => {
-                    self.last_full = Some(now);
+                    (self.last_full, self.is_full) = (Some(now), true);
                     admitter.hold_back(connection.service);
                     break;
                 }

@@ -38,6 +38,7 @@ use lb_kernel::denied::LastDenial;
 use lb_kernel::sockets::ProxyHook;
 use lb_kernel::tables::{Family, mapped_address};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 use tracing::debug;
 
 use super::tables::{MemoryTables, TargetState, now_us};
@@ -115,16 +116,20 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        match self.policy.hook.as_ref().filter(|_| self.is_in_kernel()) {
-            Some(hook) => hook.release(self.cookie),
-            None if self.counted == Counted::AsRequest => {
-                self.policy.tables().end_request(&self.assignment)
-            }
-            None => {
-                let tables = self.policy.tables();
-                connect::release_unlogged::<Ipv4, _>(&*tables, self.cookie);
-                connect::release_unlogged::<Ipv6, _>(&*tables, self.cookie);
-            }
+        if let Some(hook) = self.policy.hook.as_ref().filter(|_| self.is_in_kernel()) {
+            return hook.release(self.cookie);
+        }
+        let tables = self.policy.tables();
+        if self.counted == Counted::AsRequest {
+            tables.end_request(&self.assignment);
+        } else {
+            connect::release_unlogged::<Ipv4, _>(&*tables, self.cookie);
+            connect::release_unlogged::<Ipv6, _>(&*tables, self.cookie);
+        }
+        let is_awaited = tables.is_place_awaited(self.assignment.target);
+        drop(tables);
+        if is_awaited {
+            self.policy.free_place.notify_one();
         }
     }
 }
@@ -138,6 +143,8 @@ pub struct Policy {
     /// The last client that `allow` or `deny` has refused.
     pub last_denial: LastDenial,
     next_cookie: AtomicU64,
+    /// Wakes the queue's thread.
+    pub(super) free_place: Notify,
 }
 
 impl Policy {
@@ -149,6 +156,7 @@ impl Policy {
             last_denial: LastDenial::default(),
             // Higher than the IDs of a previous agent, whose connections may still be open.
             next_cookie: AtomicU64::new(now_us() * 1000),
+            free_place: Notify::new(),
         }
     }
 
@@ -287,6 +295,7 @@ impl Policy {
         let id = tables.installed.services.get(&listen)?.id;
         let until = WaitingUntil::after(clock::now());
         tables.waiting_until.insert(id, until);
+        tables.any_waiting_until = until;
         Some(id)
     }
 

@@ -23,7 +23,7 @@ use lb_common::tables::tried::TriedServers;
 use lb_common::tables::verdict::Reason;
 use lb_common::tables::{Affinity, Inserted, Selection, SharedSelection, Sockets, SourceEntry};
 use lb_config::{Access, Limits};
-use lb_engine::{KernelTables, Op};
+use lb_engine::{KernelTables, Op, TargetEntry};
 use lb_host::process::clock::kernel_time;
 use lb_http::RequestCounters;
 use lb_kernel::clock;
@@ -88,6 +88,8 @@ pub(super) struct MemoryTables {
     /// Only the targets that the proxy has used.
     states: RefCell<HashMap<TargetId, Arc<TargetState>>>,
     pub(super) waiting_until: HashMap<ServiceId, WaitingUntil>,
+    /// The latest of these deadlines.
+    pub(super) any_waiting_until: WaitingUntil,
     pub(super) limits: Limits,
     pub(super) siblings: BTreeMap<u32, Siblings>,
     /// The addresses of this host that lead to the servers, at most one of each family.
@@ -175,6 +177,19 @@ impl MemoryTables {
         {
             self.remove_connection(*target);
         }
+    }
+
+    /// Returns true if a queue may wait for a place that a connection or request of this target has had.
+    /// That can be the queue of another service, because limits are shared.
+    pub(super) fn is_place_awaited(&self, id: TargetId) -> bool {
+        let is_limited = |target: &TargetEntry| {
+            let service = self.installed.services.get(&target.listen);
+            target.max_connections.is_some()
+                || service.is_some_and(|it| it.settings.max_connections.is_some())
+                || self.limits.max_connections.is_some()
+        };
+        self.any_waiting_until.includes(clock::now())
+            && self.installed.targets.get(&id).is_some_and(is_limited)
     }
 
     fn change_load<T>(&self, id: TargetId, change: impl FnOnce(&mut Load) -> T) -> T {

@@ -28,6 +28,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(900);
 /// after a failover.
 const MEMORY: Duration = Duration::from_secs(5);
 
+/// Time between two searches for the connections that the queue no longer asks about.
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(250);
+
 /// The place of a connection in the queue. The connection keeps it if a server refuses.
 pub(super) struct Ticket {
     stage: Arc<Mutex<Stage>>,
@@ -72,6 +75,8 @@ pub(super) struct Waiter {
     stage: Arc<Mutex<Stage>>,
     /// `None` after the admission or rejection.
     reply: Option<Reply>,
+    /// True if it had ended at the last cleanup. A round of the queue has seen that by the next one.
+    was_closed: bool,
 }
 
 impl Waiter {
@@ -140,6 +145,7 @@ impl Ticket {
             since: Instant::now(),
             reason,
             stage: Arc::clone(&self.stage),
+            was_closed: false,
             reply: Some(Reply {
                 sender,
                 _alarm: place.map(|(mailbox, key)| Alarm(mailbox, key)),
@@ -191,6 +197,8 @@ pub enum Change {
     Waits(Connection),
     /// It no longer needs one.
     GaveUp(Connection),
+    /// A connection or a request has ended that has counted against a limit.
+    FreePlace,
 }
 
 /// The waiting connections, as the queue's thread sees them.
@@ -226,7 +234,11 @@ impl WaitingClients {
     /// Waits for the next change. Nothing is lost if the call is cancelled.
     pub async fn next_change(&mut self) -> Change {
         loop {
-            match self.messages.recv().await {
+            let message = tokio::select! {
+                message = self.messages.recv() => message,
+                () = self.policy.free_place.notified() => return Change::FreePlace,
+            };
+            match message {
                 Some(Message::Wait(connection, waiter)) => {
                     return Change::Waits(self.add(connection, *waiter));
                 }
@@ -248,10 +260,12 @@ impl WaitingClients {
     }
 
     fn add(&mut self, connection: Connection, waiter: Waiter) -> Connection {
-        if self.last_cleanup.elapsed() >= MEMORY {
+        if self.last_cleanup.elapsed() >= CLEANUP_INTERVAL {
             self.last_cleanup = Instant::now();
             self.waiters.retain(|_, waiter| {
-                *waiter.stage.lock() == Stage::Unanswered || waiter.since.elapsed() < MEMORY
+                let stage = *waiter.stage.lock();
+                let was_closed = std::mem::replace(&mut waiter.was_closed, stage == Stage::Closed);
+                stage == Stage::Unanswered || !was_closed && waiter.since.elapsed() < MEMORY
             });
         }
         let is_other = |other: &Waiter| {

@@ -688,3 +688,46 @@ fn the_longer_timeout_only_applies_while_the_servers_are_full() {
         assert_eq!(rejection, Some(rejected_ms), "{full_until_ms}");
     }
 }
+
+#[test]
+fn a_free_place_is_filled_between_two_rounds_but_a_new_leader_is_not() {
+    let mut test = Test::new(60_000, 100);
+    for port in 1..=50 {
+        test.add_proxied(0, client(1, port));
+    }
+    let fill = |test: &mut Test, free| {
+        test.servers.free = free;
+        test.queues.fill_places(test.at(1), &mut test.servers);
+        test.servers.admitted.len()
+    };
+    test.servers.are_full = true;
+    test.round(0);
+    assert_eq!([1, 0, 2].map(|free| fill(&mut test, free)), [1, 1, 3]);
+    assert_eq!(test.servers.admitted, [1, 2, 3].map(|it| client(1, it)));
+
+    test.servers.are_full = false;
+    assert_eq!([0, 100].map(|free| fill(&mut test, free)), [3, 3]);
+    test.round(2);
+    assert_eq!(fill(&mut test, 100), 3 + ADMISSIONS_PER_ROUND);
+}
+
+#[test]
+fn a_place_of_a_shared_limit_goes_to_the_queue_with_the_longest_wait() {
+    let (mut test, other) = (Test::new(1000, 10), SocketAddr::new(SERVICE.ip(), 81));
+    let limits = test.queues.queues[&SERVICE].limits;
+    test.queues
+        .set_limits(&[(SERVICE, limits), (other, limits)].into());
+    for (port, service) in [(1, other), (2, SERVICE), (3, other), (4, SERVICE)] {
+        let client = client(1, port);
+        let entry = WaitingPacket::proxied(Connection { client, service });
+        test.queues
+            .add(test.at(port.into()), entry, &mut test.servers);
+    }
+    test.servers.are_full = true;
+    test.round(5);
+    for _ in 0..4 {
+        test.servers.free = 1;
+        test.queues.fill_places(test.at(6), &mut test.servers);
+    }
+    assert_eq!(test.servers.admitted, [1, 2, 3, 4].map(|it| client(1, it)));
+}

@@ -14,7 +14,7 @@ use std::{io, thread};
 use lb_config::{Config, Route, Service, ServiceName, wildcard_of};
 use lb_engine::Notice;
 use lb_engine::queue::{
-    Admitter, Attempt, Connection, QueueLimits, Queues, ROUND, Stage, TimestampChange,
+    Admitter, Attempt, Connection, QueueLimits, Queues, ROUND, Stage, TimestampChange, Wait,
     WaitingPacket,
 };
 use lb_kernel::queue::{Arrival, Inbox, PacketAdmitter, ProgramNeeds, QueueMaps, QueueReader};
@@ -228,13 +228,7 @@ impl QueueWorker {
                     let pause = ROUND.max(round_start.elapsed() * 3);
                     next_round.as_mut().reset((Instant::now() + pause).into());
                 }
-                change = self.paths.clients.next_change() => match change {
-                    Change::Waits(connection) => {
-                        let entry = WaitingPacket::proxied(connection);
-                        self.queues.add(Instant::now(), entry, &mut self.paths);
-                    }
-                    Change::GaveUp(connection) => self.queues.abandon(connection),
-                },
+                change = self.paths.clients.next_change() => self.follow_proxy(change),
                 arrivals = arrivals => self.add_packets(arrivals, is_waiting),
             }
         }
@@ -251,6 +245,20 @@ impl QueueWorker {
         if let Some(packets) = &mut self.paths.packets {
             packets.configure(self.settings.needs);
         }
+    }
+
+    fn follow_proxy(&mut self, change: Change) {
+        let now = Instant::now();
+        match change {
+            Change::Waits(connection) => {
+                let entry = WaitingPacket::proxied(connection);
+                self.queues.add(now, entry, &mut self.paths);
+            }
+            Change::GaveUp(connection) => return self.queues.abandon(connection),
+            Change::FreePlace => {}
+        }
+        let ended = self.queues.fill_places(now, &mut self.paths);
+        self.report_round(ended);
     }
 
     fn add_packets(&mut self, mut arrivals: Vec<Arrival>, is_waiting: bool) {
@@ -291,6 +299,10 @@ impl QueueWorker {
             packets.prepare_round();
         }
         let ended = self.queues.run_round(now, &mut self.paths);
+        self.report_round(ended);
+    }
+
+    fn report_round(&self, ended: Vec<Wait>) {
         let services = self.queues.without_server();
         if *self.without_server.borrow() != services {
             self.without_server.send_replace(services);
