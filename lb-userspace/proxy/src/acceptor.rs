@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use lb_http::Addresses;
@@ -18,7 +19,7 @@ use tracing::{debug, warn};
 
 use super::connection::{Client, Connection};
 use super::event_loop::{EventLoop, Token};
-use super::sockets::{accept, set_options};
+use super::sockets::{Probes, accept, reset_options, set_options};
 use super::tables::now_us;
 use super::worker::Command;
 use super::{Listening, Shared};
@@ -58,8 +59,8 @@ impl Acceptor {
             stays
         });
         for (key, listener) in wanted {
-            // The listener may be from an earlier release. It also works without the options.
-            let _ = set_options(&listener);
+            // The listener may be from an earlier release or another mode.
+            reset_options(&listener);
             self.last_number += 1;
             match epoll::add(
                 epoll,
@@ -129,9 +130,19 @@ pub(super) fn for_http(
     socket: Arc<TcpListener>,
 ) -> lb_http::Listener {
     let _ = set_options(&socket);
+    Probes::HTTP.set(&socket);
+    // The connections that are already in the listen queue have inherited the previous options.
+    let has_old_clients = AtomicBool::new(true);
     let (shared, listener) = (Arc::clone(shared), Arc::clone(&socket));
     let accept = move || {
-        let (socket, address) = accept(&listener)?;
+        let (socket, address) = accept(&listener).inspect_err(|error| {
+            if error.kind() == ErrorKind::WouldBlock {
+                has_old_clients.store(false, Relaxed);
+            }
+        })?;
+        if has_old_clients.load(Relaxed) {
+            Probes::HTTP.set(&socket);
+        }
         let Some(client) = identify(&shared, key, socket, address) else {
             return Ok(None);
         };
@@ -142,6 +153,7 @@ pub(super) fn for_http(
             return Ok(Some(shared.to_http(client, Vec::new())));
         } else {
             // A reload has just changed the mode.
+            reset_options(&client.socket);
             shared.mailboxes[0].connections().fetch_add(1, Relaxed);
             shared.mailboxes[0].send(Command::Serve(client));
         }
@@ -160,7 +172,7 @@ fn distribute(client: Client, event_loop: &mut EventLoop) {
         return client.reject(shared);
     }
     if shared.is_http(&client) {
-        return shared.http.serve(shared.to_http(client, Vec::new()));
+        return shared.serve_http(client, Vec::new());
     }
     // Of equal ones, this is the first: the own thread.
     let mailboxes = shared.mailboxes.iter().enumerate();

@@ -115,6 +115,12 @@ impl Shared {
         }
     }
 
+    /// Gives the threads for HTTP a connection that did not come from one of their listeners.
+    fn serve_http(&self, client: Client, pending: Vec<u8>) {
+        sockets::Probes::HTTP.set(&client.socket);
+        self.http.serve(self.to_http(client, pending));
+    }
+
     fn settings(&self) -> Arc<Settings> {
         Arc::clone(&self.settings.lock())
     }

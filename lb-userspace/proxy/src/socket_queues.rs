@@ -1,5 +1,5 @@
-//! Asks the kernel what remains in the queues of a TCP socket, and what has arrived. `rustix` has
-//! none of these calls.
+//! Asks the kernel what remains in the queues of a TCP socket, and what has arrived, and limits its
+//! retransmissions. `rustix` has none of these calls.
 
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::time::Duration;
@@ -64,4 +64,32 @@ pub(super) fn arrivals(socket: impl AsFd) -> Arrivals {
         since_ack: Duration::from_millis(info[LAST_ACK_RECV].into()),
         owes_answer: probes > 0,
     }
+}
+
+/// An option of Linux 6.15, which `libc` lacks.
+const TCP_RTO_MAX_MS: c_int = 44;
+
+/// Returns the longest time between two retransmissions, if the kernel has this option.
+pub(super) fn retransmission_max(socket: impl AsFd) -> Option<Duration> {
+    let (socket, mut ms) = (socket.as_fd().as_raw_fd(), 0_u32);
+    let (pointer, mut length) = ((&raw mut ms).cast(), size_of::<u32>() as libc::socklen_t);
+    // SAFETY: the pointer and the length are those of `ms`.
+    unsafe {
+        libc::getsockopt(
+            socket,
+            IPPROTO_TCP,
+            TCP_RTO_MAX_MS,
+            pointer,
+            &raw mut length,
+        )
+    };
+    (ms > 0).then(|| Duration::from_millis(ms.into()))
+}
+
+/// Sets the longest time between two retransmissions; no-op if the kernel lacks this option.
+pub(super) fn set_retransmission_max(socket: impl AsFd, time: Duration) {
+    let (socket, ms) = (socket.as_fd().as_raw_fd(), time.as_millis() as u32);
+    let (pointer, length) = ((&raw const ms).cast(), size_of::<u32>() as libc::socklen_t);
+    // SAFETY: the pointer and the length are those of `ms`.
+    unsafe { libc::setsockopt(socket, IPPROTO_TCP, TCP_RTO_MAX_MS, pointer, length) };
 }

@@ -13,12 +13,74 @@ use nix::sys::socket::sockopt::IpTransparent;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
+use super::socket_queues::{retransmission_max, set_retransmission_max};
+
 /// The kernel reduces this length of the listen queue to `net.core.somaxconn`.
 const BACKLOG: i32 = 65_535;
 
 /// Silence before the first keepalive. Linux waits for two hours, during which a server would keep the
 /// locks of a vanished client. The host's settings decide how long an end may fail to answer.
 pub(super) const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
+
+/// How a socket finds out that the other end has vanished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Probes {
+    /// Silence before the first keepalive.
+    idle: Duration,
+    interval: Duration,
+    count: u32,
+    /// The longest time between two retransmissions. `None` before Linux 6.15.
+    retransmission_max: Option<Duration>,
+}
+
+impl Probes {
+    /// For the clients of the mode `http`. `lb` answers the pings of their servers, which therefore cannot
+    /// notice a vanished client. The keepalives end after 50 s. With unacknowledged bytes, Linux sends no
+    /// keepalives, but its 15 retransmissions take as long. `TCP_USER_TIMEOUT` would also reset a client
+    /// that only reads slowly.
+    pub(super) const HTTP: Self = Self {
+        idle: Duration::from_secs(20),
+        interval: Duration::from_secs(5),
+        count: 6,
+        retransmission_max: Some(Duration::from_secs(4)),
+    };
+
+    /// Returns the values for layer 4, where the host's settings decide how long an end may fail to answer.
+    pub(super) fn of_host() -> io::Result<Self> {
+        let new = Self::of(open((Ipv4Addr::UNSPECIFIED, 0).into())?)?;
+        let idle = KEEPALIVE_TIME;
+        Ok(Self { idle, ..new })
+    }
+
+    fn of(socket: impl AsFd) -> io::Result<Self> {
+        Ok(Self {
+            idle: sockopt::tcp_keepidle(&socket)?,
+            interval: sockopt::tcp_keepintvl(&socket)?,
+            count: sockopt::tcp_keepcnt(&socket)?,
+            retransmission_max: retransmission_max(&socket),
+        })
+    }
+
+    /// Sets the values. The connections of a listener inherit them. Without them, a socket also works.
+    pub(super) fn set(self, socket: impl AsFd) {
+        // A value that was never set follows later changes of the host's settings.
+        if Self::of(&socket).is_ok_and(|present| present == self) {
+            return;
+        }
+        let _ = sockopt::set_tcp_keepidle(&socket, self.idle);
+        let _ = sockopt::set_tcp_keepintvl(&socket, self.interval);
+        let _ = sockopt::set_tcp_keepcnt(&socket, self.count);
+        if let Some(time) = self.retransmission_max {
+            set_retransmission_max(&socket, time);
+        }
+    }
+}
+
+/// Sets the options of a socket at layer 4 that may have belonged to the mode `http`.
+pub(super) fn reset_options(socket: impl AsFd) {
+    let _ = set_options(&socket);
+    let _ = Probes::of_host().map(|probes| probes.set(&socket));
+}
 
 const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
 
@@ -216,5 +278,25 @@ mod tests {
         let (socket, _) = accept(&listener).unwrap();
         assert_eq!(sockopt::socket_keepalive(&socket), Ok(true));
         assert_eq!(sockopt::tcp_keepidle(&socket), Ok(KEEPALIVE_TIME));
+    }
+
+    #[test]
+    fn a_client_inherits_the_probes_of_the_listeners_present_mode() {
+        let listener = listen((Ipv4Addr::LOCALHOST, 0).into(), None).unwrap();
+        listener.set_nonblocking(false).unwrap();
+        let next_client = || {
+            let _client = start_connect(listener.local_addr().unwrap(), false).unwrap();
+            Probes::of(accept(&listener).unwrap().0).unwrap()
+        };
+        let host = Probes::of_host().unwrap();
+        Probes::HTTP.set(&listener);
+        let expected = Probes {
+            retransmission_max: host.retransmission_max.and(Probes::HTTP.retransmission_max),
+            ..Probes::HTTP
+        };
+        assert_eq!(next_client(), expected);
+        assert!(expected.idle + expected.interval * expected.count < Duration::from_secs(60));
+        reset_options(&listener);
+        assert_eq!(next_client(), host);
     }
 }

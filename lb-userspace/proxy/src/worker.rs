@@ -213,7 +213,7 @@ fn resume(connection: KeptConnection, event_loop: &mut EventLoop) {
             if parts.server.is_none() && shared.is_http(&parts.client) =>
         {
             let pending = std::mem::take(&mut parts.streams[End::Client].pending);
-            shared.http.serve(shared.to_http(parts.client, pending));
+            shared.serve_http(parts.client, pending);
         }
         Ok(connection) => return event_loop.add(connection),
         Err(error) => warn!(%error, "cannot continue a connection of the previous agent"),

@@ -2,6 +2,7 @@
 //! lab are in `lb-userspace/tests/proxy/http`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 
@@ -73,4 +74,18 @@ fn restarts_fail_no_request_and_close_no_connection() {
     });
     assert_ne!(node_of(&mut idle, "GET"), 1);
     assert_eq!(short.stop().failures, BTreeMap::new());
+
+    // The inherited clients have the keepalives of this mode, not the 60 s of layer 4.
+    let mut ss = Command::new("ss");
+    ss.args(["-Htno", "src", &WRITE.to_string()]);
+    let sockets = String::from_utf8(site.lab.balancer().output(&mut ss).unwrap().stdout).unwrap();
+    let timers = Vec::from_iter(sockets.split("keepalive,").skip(1));
+    let is_late = |timer: &&str| {
+        let (number, unit) = timer.split_at(timer.find(|it: char| !it.is_numeric()).unwrap());
+        unit.starts_with("min") || unit.starts_with("sec") && number.parse::<u32>().unwrap() > 20
+    };
+    assert!(
+        !timers.is_empty() && !timers.iter().any(is_late),
+        "{sockets}"
+    );
 }

@@ -4,6 +4,7 @@ mod faults;
 mod forwarded_for;
 mod http2;
 mod imported;
+mod keepalives;
 mod operations;
 mod queue;
 mod repeats;
