@@ -347,9 +347,11 @@ impl Connection {
         let server = server.filter(|server| server.handshake.is_some());
         let state = server.as_ref().map(|server| &server.lease.assignment.state);
         match (end, state) {
-            (EndKind::ServerReset, Some(state)) => _ = state.resets.fetch_add(1, Ordering::Relaxed),
+            (EndKind::ServerReset, Some(state)) => {
+                _ = state.counters.resets.fetch_add(1, Ordering::Relaxed)
+            }
             (EndKind::ResetByBalancer, Some(state)) => {
-                _ = state.cut_off.fetch_add(1, Ordering::Relaxed)
+                _ = state.counters.cut_off.fetch_add(1, Ordering::Relaxed)
             }
             _ => {}
         }
@@ -385,7 +387,7 @@ impl Parts {
     fn open(&mut self, shared: &Shared) {
         let (request, bytes) = (self.client.request, self.streams[End::Client].bytes);
         if let Some(assignment) = self.assignment() {
-            assignment.state.bytes[End::Client].fetch_add(bytes, Ordering::Relaxed);
+            assignment.state.counters.bytes[End::Client].fetch_add(bytes, Ordering::Relaxed);
         }
         if let Some(version) = shared.service(request.listen).send_proxy {
             let header = Header::new(version, request.client, request.destination);

@@ -85,11 +85,17 @@ impl SavedCounts {
                 count,
             });
         }
-        for (id, state) in tables.used_states() {
+        let mut sums = HashMap::<_, [u64; 7]>::new();
+        tables.for_each_counters(|id, counters| {
+            let sums = sums.entry(id).or_default();
+            for (sum, count) in sums.iter_mut().zip(counters.stored()) {
+                *sum += count.load(Ordering::Relaxed);
+            }
+        });
+        for (id, counts) in sums {
             let Some(target) = tables.installed.targets.get(&id) else {
                 continue;
             };
-            let counts = state.counters().map(|count| count.load(Ordering::Relaxed));
             saved.targets.push(SavedTargetCounts {
                 id: id.0,
                 listen: target.listen,
@@ -121,7 +127,7 @@ impl SavedCounts {
                 continue;
             }
             let state = tables.use_state(id);
-            for (counter, &count) in state.counters().into_iter().zip(&saved.counts) {
+            for (counter, &count) in state.counters.stored().into_iter().zip(&saved.counts) {
                 counter.store(count, Ordering::Relaxed);
             }
         }
@@ -266,10 +272,13 @@ impl KeptConnection {
     }
 
     /// Returns an upgraded connection, unless the target of its `request` is gone or was reset.
-    pub(super) fn of_tunnel(tunnel: Tunnel, request: &Lease, policy: &Arc<Policy>) -> Option<Self> {
+    pub(super) fn of_tunnel(
+        tunnel: Tunnel,
+        request: &Assignment,
+        policy: &Arc<Policy>,
+    ) -> Option<Self> {
         let mut kept = Self::of_http(tunnel.client);
-        let (cookie, Assignment { target, server, .. }) =
-            (policy.new_cookie(), request.assignment.clone());
+        let (cookie, &Assignment { target, server, .. }) = (policy.new_cookie(), request);
         kept.lease = Some(policy.adopt(&kept.saved.request, cookie, (target, server))?);
         let source = SocketAddr::try_from(rustix::net::getsockname(&tunnel.server).ok()?).ok()?;
         kept.saved.server = Some(SavedServer {
@@ -282,7 +291,7 @@ impl KeptConnection {
         kept.saved.bytes[1] = tunnel.from_server.len() as u64;
         kept.saved.pending[1] = BASE64_STANDARD.encode(tunnel.from_server);
         kept.server = Some(tunnel.server);
-        (!request.assignment.is_stale()).then_some(kept)
+        (!request.is_stale()).then_some(kept)
     }
 
     /// Returns the connection, with the socket options of this release.

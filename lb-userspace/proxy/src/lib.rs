@@ -28,6 +28,7 @@ mod socket_queues;
 mod sockets;
 mod stream;
 mod tables;
+mod thread_tables;
 mod waiting;
 mod worker;
 
@@ -432,13 +433,15 @@ impl Proxy {
             hook.set_has_successor(config.has_moving_vips());
         }
         let found = sockets::host_addresses(config);
-        let mut tables = self.shared.policy.tables();
+        let mut addresses = self.shared.policy.tables().host_addresses.clone();
+        let previous = addresses.clone();
         // While there is no route, the host keeps its identity.
         let is_replaced = |old: &IpAddr| found.iter().any(|new| new.is_ipv4() == old.is_ipv4());
-        tables.host_addresses.retain(|old| !is_replaced(old));
-        tables.host_addresses.extend(found);
-        let addresses = tables.host_addresses.clone();
-        drop(tables);
+        addresses.retain(|old| !is_replaced(old));
+        addresses.extend(found);
+        if addresses != previous {
+            self.shared.policy.change_tables().host_addresses = addresses.clone();
+        }
         self.announce(&addresses, &self.reachable_local_listeners());
     }
 
@@ -470,7 +473,10 @@ impl Proxy {
 
     /// Applies a plan. The kernel's tables must already have it.
     pub fn apply(&self, plan: &[Op]) {
-        let mut tables = self.shared.policy.tables();
+        if plan.is_empty() {
+            return;
+        }
+        let mut tables = self.shared.policy.change_tables();
         plan.iter().for_each(|op| tables.apply(op));
         drop(tables);
         if plan

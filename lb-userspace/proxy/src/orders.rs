@@ -74,7 +74,7 @@ impl Wire for Orders<'_> {
         let before = streams[from].bytes;
         let result = streams[from].transfer(sockets, fin_follows, &mut self.context.buffers);
         if let (length @ 1.., Some(server)) = (streams[from].bytes - before, server) {
-            server.lease.assignment.state.bytes[from].fetch_add(length, Ordering::Relaxed);
+            server.lease.assignment.state.counters.bytes[from].fetch_add(length, Ordering::Relaxed);
             (self.parts.last_active, self.parts.last_speaker) = (clock::now(), from);
             if from == End::Client {
                 self.parts.answer_start = self.parts.streams[End::Server].bytes;
@@ -221,7 +221,11 @@ impl Surroundings for Orders<'_> {
         let server = self.parts.server.as_mut().ok_or(Reason::NoTarget)?;
         let assignment = &server.lease.assignment;
         if !server.lease.is_in_kernel() {
-            assignment.state.opened.fetch_add(1, Ordering::Relaxed);
+            assignment
+                .state
+                .counters
+                .opened
+                .fetch_add(1, Ordering::Relaxed);
             self.context
                 .shared
                 .policy
@@ -268,7 +272,11 @@ impl Surroundings for Orders<'_> {
             return;
         };
         if failure == ClientFailure::Refused {
-            assignment.state.refused.fetch_add(1, Ordering::Relaxed);
+            assignment
+                .state
+                .counters
+                .refused
+                .fetch_add(1, Ordering::Relaxed);
         }
         // If the channel is full, the next health check finds the failure.
         let _ = self.context.shared.events.try_send(Event::ClientFailed {

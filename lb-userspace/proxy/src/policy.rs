@@ -41,7 +41,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tracing::debug;
 
-use super::tables::{MemoryTables, TargetState, now_us};
+pub(super) use self::requests::select_target;
+use super::tables::{Converted, MemoryTables, TargetState, now_us};
 
 /// Returns the key that the policy hashes. An address of another family than `A` is all zeros.
 pub(super) fn key<A: Family>(request: &Addresses) -> FlowKey<A> {
@@ -134,12 +135,26 @@ impl Drop for Lease {
     }
 }
 
+/// Identifies what the threads for HTTP have copied from the tables. Each request reads it, so it does
+/// not share a cache line with the lock.
+#[repr(align(128))]
+struct Version(AtomicU64);
+
+impl Version {
+    /// Returns a number that is not 0, and that no policy of this process has had.
+    fn next() -> u64 {
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        NEXT.fetch_add(1, Ordering::Relaxed)
+    }
+}
+
 /// The tables and counters that all threads of the proxy share.
 pub struct Policy {
     /// Held for one decision or one plan, and never during IO on a socket.
     tables: Mutex<MemoryTables>,
+    version: Version,
     pub(super) hook: Option<ProxyHook>,
-    pub(super) verdicts: Mutex<HashMap<(ServiceId, Reason), u64>>,
+    pub(super) verdicts: Mutex<foldhash::HashMap<(ServiceId, Reason), u64>>,
     /// The last client that `allow` or `deny` has refused.
     pub last_denial: LastDenial,
     next_cookie: AtomicU64,
@@ -151,6 +166,7 @@ impl Policy {
     pub(super) fn new(installed: KernelTables, hook: Option<ProxyHook>) -> Self {
         Self {
             tables: Mutex::new(MemoryTables::new(installed)),
+            version: Version(Version::next().into()),
             hook,
             verdicts: Mutex::default(),
             last_denial: LastDenial::default(),
@@ -162,6 +178,18 @@ impl Policy {
 
     pub(super) fn tables(&self) -> MutexGuard<'_, MemoryTables> {
         self.tables.lock()
+    }
+
+    /// Locks the tables for a change of `installed` or `host_addresses`, which outdates their copies.
+    pub(super) fn change_tables(&self) -> MutexGuard<'_, MemoryTables> {
+        let tables = self.tables();
+        self.version.0.store(Version::next(), Ordering::SeqCst);
+        tables
+    }
+
+    /// Returns a number that [`Self::change_tables`] replaces.
+    pub(super) fn version(&self) -> u64 {
+        self.version.0.load(Ordering::SeqCst)
     }
 
     pub(super) fn new_cookie(&self) -> SocketCookie {
@@ -266,7 +294,7 @@ impl Policy {
             service, target, ..
         } = lease.assignment;
         let state = &lease.assignment.state;
-        state.established.fetch_add(1, Ordering::Relaxed);
+        state.counters.established.fetch_add(1, Ordering::Relaxed);
         self.count(service, Reason::Established);
         self.add_handshake_time(target, handshake_us);
     }
@@ -331,7 +359,7 @@ impl Policy {
             ..Segment::default()
         };
         let service = dry.service(&Listener::new(key.destination, key.destination_port));
-        let predict = |service: Box<Service>| {
+        let predict = |service: Converted<Service>| {
             connect::predict(&dry, &syn, &service, tables.host_address(), clock::now())
         };
         match service.map_or(Err(Reason::NotOurs), predict) {
@@ -350,13 +378,7 @@ impl Policy {
 
     /// Returns the open connections that the kernel does not count, by target.
     pub fn open_connections(&self) -> Vec<(TargetId, u64)> {
-        let tables = self.tables();
-        let loads = tables.loads.borrow();
-        let loads = loads
-            .iter()
-            .map(|(&id, load)| (id, load.connections.into()));
-        let loads = loads.filter(|&(id, open)| id != TargetId::NONE && open > 0);
-        loads.collect()
+        self.tables().open_connections()
     }
 
     /// Returns how often the proxy had a verdict with this reason.
@@ -374,28 +396,29 @@ impl Policy {
         for (id, open) in self.open_connections() {
             *at_index(&mut counts.open, id.0) += open;
         }
-        let used = self.tables().used_states();
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        for (id, state) in used {
+        self.tables().for_each_counters(|id, part| {
             for direction in [Direction::Forward, Direction::Reply] {
                 let index = target_traffic_index(id, direction);
                 let Traffic { bytes, .. } = at_index(&mut counts.traffic, index);
-                *bytes += read(&state.bytes[direction as usize]);
+                *bytes += read(&part.bytes[direction as usize]);
             }
-            *at_index(&mut counts.resets, id.0) += read(&state.resets);
+            *at_index(&mut counts.resets, id.0) += read(&part.resets);
             let counters: &mut TargetCounters = at_index(&mut counts.targets, id.0);
-            counters.opened += read(&state.opened);
-            counters.established += read(&state.established);
-            counters.refused += read(&state.refused);
-            counters.cut_off += read(&state.cut_off);
-        }
+            counters.opened += read(&part.opened);
+            counters.established += read(&part.established);
+            counters.refused += read(&part.refused);
+            counters.cut_off += read(&part.cut_off);
+        });
     }
 
     /// Returns the requests that each target has got.
     pub fn request_counts(&self) -> HashMap<TargetId, RequestCounts> {
-        let states = self.tables().used_states().into_iter();
-        let counts = states.map(|(id, state)| (id, state.requests.read()));
-        counts.filter(|(_, counts)| counts.total > 0).collect()
+        let mut sums = HashMap::<_, RequestCounts>::new();
+        self.tables()
+            .for_each_counters(|id, part| *sums.entry(id).or_default() += part.requests.read());
+        sums.retain(|_, counts| counts.total > 0);
+        sums
     }
 
     /// Returns the number of open connections that the proxy has for the service at `listen`.
@@ -424,7 +447,7 @@ impl Policy {
     }
 }
 
-fn assignment(tables: &MemoryTables, target: TargetId) -> Option<Assignment> {
+pub(super) fn assignment(tables: &MemoryTables, target: TargetId) -> Option<Assignment> {
     let entry = tables.installed.targets.get(&target)?;
     Some(Assignment {
         service: entry.service,

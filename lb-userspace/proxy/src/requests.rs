@@ -22,9 +22,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::handover::KeptConnection;
 use super::log::LogBuffer;
-use super::policy::{Lease, Policy};
+use super::policy::{Assignment, Lease, Policy};
 use super::sockets::allow_foreign_source;
-use super::tables::now_us;
+use super::tables::{Counters, now_us};
+use super::thread_tables::{self, ThreadLease};
 use super::waiting::{self, Ticket};
 use super::worker::Mailbox;
 use super::{Shared, log};
@@ -52,8 +53,7 @@ impl Lender {
         lease: Lease,
         ticket: Option<Box<Ticket>>,
     ) -> Box<dyn lb_http::Lease> {
-        lease.assignment.state.opened.fetch_add(1, Relaxed);
-        Box::new(RequestLease {
+        RequestLease::open(SharedLease {
             lease,
             lender: Arc::clone(self),
             ticket,
@@ -113,6 +113,9 @@ impl lb_http::Balancer for SharedLender {
         client: &Addresses,
         choice: Choice<'_>,
     ) -> Result<Box<dyn lb_http::Lease>, NoServer> {
+        if let Some(lease) = thread_tables::select(&self.0, client, choice) {
+            return Ok(RequestLease::open(lease));
+        }
         let lease = self.0.policy.admit_request(client, choice, false)?;
         Ok(self.0.lend(lease, None))
     }
@@ -157,58 +160,103 @@ impl lb_http::Balancer for SharedLender {
     }
 }
 
-struct RequestLease {
+/// The place of a request at its server.
+trait Place: Send + 'static {
+    fn assignment(&self) -> &Assignment;
+    fn counters(&self) -> &Counters;
+    fn lender(&self) -> &Lender;
+    /// Tells the queue that the handshake has ended, if the request has waited.
+    fn end_handshake(&self) {}
+}
+
+impl Place for ThreadLease {
+    fn assignment(&self) -> &Assignment {
+        &self.0.assignment
+    }
+
+    fn counters(&self) -> &Counters {
+        &self.0.counts.counters
+    }
+
+    fn lender(&self) -> &Lender {
+        &self.0.lender
+    }
+}
+
+/// A place in the shared tables.
+struct SharedLease {
     lease: Lease,
     lender: Arc<Lender>,
     /// The queue limits the handshakes of the requests that it has admitted.
     ticket: Option<Box<Ticket>>,
 }
 
-impl Drop for RequestLease {
-    fn drop(&mut self) {
-        // Otherwise, the queue would count a request whose server has refused it as given up.
+impl Place for SharedLease {
+    fn assignment(&self) -> &Assignment {
+        &self.lease.assignment
+    }
+
+    fn counters(&self) -> &Counters {
+        &self.lease.assignment.state.counters
+    }
+
+    fn lender(&self) -> &Lender {
+        &self.lender
+    }
+
+    fn end_handshake(&self) {
         self.ticket.iter().for_each(|ticket| ticket.set_open());
     }
 }
 
-impl lb_http::Lease for RequestLease {
+impl Drop for SharedLease {
+    fn drop(&mut self) {
+        // Otherwise, the queue would count a request whose server has refused it as given up.
+        self.end_handshake();
+    }
+}
+
+struct RequestLease<P>(P);
+
+impl<P: Place> RequestLease<P> {
+    fn open(place: P) -> Box<dyn lb_http::Lease> {
+        place.counters().opened.fetch_add(1, Relaxed);
+        Box::new(Self(place))
+    }
+}
+
+impl<P: Place> lb_http::Lease for RequestLease<P> {
     fn target(&self) -> (ServiceId, TargetId, SocketAddr) {
-        let assignment = &self.lease.assignment;
+        let assignment = self.0.assignment();
         (assignment.service, assignment.target, assignment.server)
     }
 
     fn time_after_reset(&self) -> Option<Duration> {
-        let assignment = &self.lease.assignment;
+        let assignment = self.0.assignment();
         assignment
             .is_stale()
             .then(|| *assignment.state.time_after_reset.lock())
     }
 
     fn is_down(&self) -> bool {
-        self.lease.assignment.state.is_down.load(Relaxed)
+        self.0.assignment().state.is_down.load(Relaxed)
     }
 
     fn counters(&self) -> &RequestCounters {
-        &self.lease.assignment.state.requests
+        &self.0.counters().requests
     }
 
     fn count_connected(&self, handshake: Option<Duration>) {
-        self.ticket.iter().for_each(|ticket| ticket.set_open());
-        self.lease
-            .assignment
-            .state
-            .established
-            .fetch_add(1, Relaxed);
+        self.0.end_handshake();
+        self.0.counters().established.fetch_add(1, Relaxed);
         if let Some(time) = handshake {
-            let micros = (time.as_micros() as u32).max(1);
-            self.lender
-                .policy
-                .add_handshake_time(self.lease.assignment.target, micros);
+            let (policy, micros) = (&self.0.lender().policy, (time.as_micros() as u32).max(1));
+            policy.add_handshake_time(self.0.assignment().target, micros);
         }
     }
 
     fn count_bytes(&self, bytes: [u64; 2]) {
-        for (counter, bytes) in self.lease.assignment.state.bytes.iter().zip(bytes) {
+        for (counter, bytes) in self.0.counters().bytes.iter().zip(bytes) {
             if bytes > 0 {
                 counter.fetch_add(bytes, Relaxed);
             }
@@ -216,13 +264,13 @@ impl lb_http::Lease for RequestLease {
     }
 
     fn count_cut_off(&self) {
-        self.lease.assignment.state.cut_off.fetch_add(1, Relaxed);
+        self.0.counters().cut_off.fetch_add(1, Relaxed);
     }
 
     fn report(&self, failure: ClientFailure) {
-        let state = &self.lease.assignment.state;
+        let Assignment { target, state, .. } = self.0.assignment();
         if failure == ClientFailure::Refused {
-            state.refused.fetch_add(1, Relaxed);
+            self.0.counters().refused.fetch_add(1, Relaxed);
         }
         let now = now_us();
         let is_due = |last: u64| (now >= last + REPORT_INTERVAL_US).then_some(now);
@@ -232,15 +280,17 @@ impl lb_http::Lease for RequestLease {
                 .try_update(Relaxed, Relaxed, is_due)
                 .is_ok()
         {
-            self.lender.report(self.lease.assignment.target, failure);
+            self.0.lender().report(*target, failure);
         }
     }
 
     fn relay(self: Box<Self>, tunnel: Tunnel) {
-        let mailboxes = self.lender.mailboxes.iter();
+        let Lender {
+            mailboxes, policy, ..
+        } = self.0.lender();
+        let mailboxes = mailboxes.iter();
         if let Some(mailbox) = mailboxes.min_by_key(|it| it.connections().load(Relaxed))
-            && let Some(connection) =
-                KeptConnection::of_tunnel(tunnel, &self.lease, &self.lender.policy)
+            && let Some(connection) = KeptConnection::of_tunnel(tunnel, self.0.assignment(), policy)
         {
             mailbox.resume(connection);
         }

@@ -1,9 +1,10 @@
 //! The part of the configuration that the proxy needs and that is not in the policy's tables.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use foldhash::HashMap;
 use lb_common::wire::proxy_header::Version;
 use lb_config::{Change, Config, LocalPath, Service};
 use rustix::net::getsockname;

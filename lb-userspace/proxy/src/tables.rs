@@ -6,8 +6,10 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use foldhash::HashMap;
@@ -48,6 +50,17 @@ pub(super) fn now_us() -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct TargetState {
     pub(super) generation: AtomicU32,
+    pub(super) counters: Counters,
+    /// Only known for a target that has requests, and gets no new ones.
+    pub(super) is_down: AtomicBool,
+    pub(super) time_after_reset: Mutex<Duration>,
+    /// When it was last reported that the target turns requests away.
+    pub(super) reported_us: AtomicU64,
+}
+
+/// A part of the counts of a target.
+#[derive(Debug, Default)]
+pub(super) struct Counters {
     /// Bytes to the server and from it, indexed by direction.
     pub(super) bytes: [AtomicU64; 2],
     pub(super) opened: AtomicU64,
@@ -56,16 +69,11 @@ pub(super) struct TargetState {
     pub(super) cut_off: AtomicU64,
     pub(super) resets: AtomicU64,
     pub(super) requests: RequestCounters,
-    /// Only known for a target that has requests, and gets no new ones.
-    pub(super) is_down: AtomicBool,
-    pub(super) time_after_reset: Mutex<Duration>,
-    /// When it was last reported that the target turns requests away.
-    pub(super) reported_us: AtomicU64,
 }
 
-impl TargetState {
-    /// Returns the counters. The next agent finds them by their position, so new ones come last.
-    pub(super) const fn counters(&self) -> [&AtomicU64; 7] {
+impl Counters {
+    /// Returns the stored counters. The next agent finds them by their position, so new ones come last.
+    pub(super) const fn stored(&self) -> [&AtomicU64; 7] {
         [
             &self.bytes[0],
             &self.bytes[1],
@@ -76,6 +84,15 @@ impl TargetState {
             &self.resets,
         ]
     }
+}
+
+/// The requests for which one thread has selected a target without the lock. The alignment keeps the
+/// cache lines of the threads apart.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(super) struct ThreadCounts {
+    pub(super) open: AtomicU32,
+    pub(super) counters: Counters,
 }
 
 /// A client address at a service.
@@ -94,7 +111,9 @@ pub(super) struct MemoryTables {
     pub(super) siblings: BTreeMap<u32, Siblings>,
     /// The addresses of this host that lead to the servers, at most one of each family.
     pub(super) host_addresses: Vec<IpAddr>,
-    pub(super) loads: RefCell<HashMap<TargetId, Load>>,
+    /// Without the requests in `thread_counts`.
+    loads: RefCell<HashMap<TargetId, Load>>,
+    thread_counts: HashMap<TargetId, Vec<(ThreadId, Arc<ThreadCounts>)>>,
     service_loads: RefCell<HashMap<ServiceId, u32>>,
     turns: RefCell<HashMap<ServiceId, u32>>,
     sockets: RefCell<HashMap<SocketCookie, (IpAddr, SteeredSocket<()>)>>,
@@ -127,6 +146,7 @@ impl MemoryTables {
             }
             Op::ClearTarget { id } if self.states.get_mut().remove(id).is_some() => {
                 self.loads.get_mut().remove(id);
+                self.thread_counts.remove(id);
                 // The next target with this ID begins with the first generation again.
                 let affinities = self.affinities.get_mut();
                 affinities.retain(|_, affinity| affinity.target != *id);
@@ -146,18 +166,52 @@ impl MemoryTables {
         Arc::clone(self.states.borrow_mut().entry(id).or_default())
     }
 
-    /// Returns the states of all targets that have had a connection.
-    pub(super) fn used_states(&self) -> HashMap<TargetId, Arc<TargetState>> {
-        self.states.borrow().clone()
+    /// Returns the counts of the calling thread for a target.
+    pub(super) fn use_thread_counts(&mut self, id: TargetId) -> Arc<ThreadCounts> {
+        // `open_connections` only looks at the targets with a load.
+        self.loads.get_mut().entry(id).or_default();
+        let (all, thread) = (
+            self.thread_counts.entry(id).or_default(),
+            thread::current().id(),
+        );
+        let index = all.iter().position(|(owner, _)| *owner == thread);
+        let index = index.unwrap_or_else(|| {
+            all.push((thread, Arc::default()));
+            all.len() - 1
+        });
+        Arc::clone(&all[index].1)
+    }
+
+    fn thread_counts(&self, id: TargetId) -> impl Iterator<Item = &ThreadCounts> {
+        let all = self.thread_counts.get(&id).into_iter().flatten();
+        all.map(|(_, counts)| &**counts)
+    }
+
+    fn open_in_threads(&self, id: TargetId) -> u32 {
+        // `ThreadTables::select` needs this ordering.
+        let all = self.thread_counts(id);
+        all.map(|it| it.open.load(Ordering::SeqCst)).sum()
+    }
+
+    /// Calls `add` for each part of the counts of each target that the proxy has used.
+    pub(super) fn for_each_counters(&self, mut add: impl FnMut(TargetId, &Counters)) {
+        for (&id, state) in self.states.borrow().iter() {
+            add(id, &state.counters);
+            self.thread_counts(id).for_each(|it| add(id, &it.counters));
+        }
+    }
+
+    /// Returns the targets that have connections or requests, each with their number.
+    pub(super) fn open_connections(&self) -> Vec<(TargetId, u64)> {
+        let loads = self.loads.borrow();
+        let ids = loads.keys().filter(|&&id| id != TargetId::NONE);
+        let all = ids.map(|&id| (id, self.load(id).connections.into()));
+        all.filter(|&(_, open)| open > 0).collect()
     }
 
     /// Returns the targets that have connections or requests, but get no new ones.
     pub(super) fn states_to_review(&self) -> Vec<(TargetId, Arc<TargetState>)> {
-        let loads = self.loads.borrow();
-        let used = loads
-            .iter()
-            .filter(|(_, load)| load.connections > 0)
-            .map(|(&id, _)| id);
+        let used = self.open_connections().into_iter().map(|(id, _)| id);
         let left = used.filter(|id| {
             self.installed
                 .targets
@@ -216,11 +270,13 @@ impl SharedSelection for MemoryTables {
     }
 
     fn load(&self, id: TargetId) -> Load {
-        self.loads.borrow().get(&id).copied().unwrap_or_default()
+        let mut load = self.loads.borrow().get(&id).copied().unwrap_or_default();
+        load.connections += self.open_in_threads(id);
+        load
     }
 
     fn add_connection(&self, id: TargetId) -> u32 {
-        self.change_load(id, |load| add(&mut load.connections, 1))
+        self.change_load(id, |load| add(&mut load.connections, 1)) + self.open_in_threads(id)
     }
 
     fn remove_connection(&self, id: TargetId) {
@@ -253,9 +309,9 @@ impl SharedSelection for MemoryTables {
     }
 
     fn take_turn(&self, id: ServiceId) -> u32 {
-        let turn = self.peek_turn(id);
-        self.turns.borrow_mut().insert(id, turn.wrapping_add(1));
-        turn
+        let mut turns = self.turns.borrow_mut();
+        let turn = turns.entry(id).or_default();
+        std::mem::replace(turn, turn.wrapping_add(1))
     }
 
     fn peek_turn(&self, id: ServiceId) -> u32 {
@@ -304,6 +360,17 @@ impl SourceEntry for Source {
     }
 }
 
+/// An entry in the format of the kernel's maps.
+pub(super) struct Converted<T>(T);
+
+impl<T> Deref for Converted<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
 fn client_key<A: Family>(key: &SourceKey<A>) -> ClientKey {
     (key.address.into(), key.service)
 }
@@ -311,20 +378,20 @@ fn client_key<A: Family>(key: &SourceKey<A>) -> ClientKey {
 /// `A` is the family of the client. The addresses in a target are all zeros if they have another
 /// family: the policy for sockets does not need them.
 impl<A: Family> Selection<A> for MemoryTables {
-    type ServiceEntry = Box<Service>;
-    type TargetEntry = Box<Target<A>>;
+    type ServiceEntry = Converted<Service>;
+    type TargetEntry = Converted<Target<A>>;
     type SourceEntry = Source;
 
-    fn service(&self, listener: &Listener<A>) -> Option<Box<Service>> {
+    fn service(&self, listener: &Listener<A>) -> Option<Converted<Service>> {
         let (service, _) = self.service_at(socket_address(listener.address, listener.port))?;
-        Some(Box::new(service))
+        Some(Converted(service))
     }
 
-    fn target(&self, id: TargetId) -> Option<Box<Target<A>>> {
+    fn target(&self, id: TargetId) -> Option<Converted<Target<A>>> {
         let entry = self.installed.targets.get(&id)?;
         let [server, vip] = [entry.server, entry.listen]
             .map(|address| A::from_ip(address.ip()).unwrap_or_default());
-        Some(Box::new(kernel_target(
+        Some(Converted(kernel_target(
             entry,
             server,
             vip,

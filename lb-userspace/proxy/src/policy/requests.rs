@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use lb_common::policy::admit::{check_limits, must_join_queue};
 use lb_common::policy::connect;
+use lb_common::tables::flow::Tick;
 use lb_common::tables::service::{Options, Service, ServiceId, SourceKey};
 use lb_common::tables::socket::SocketCookie;
 use lb_common::tables::target::TargetId;
@@ -86,8 +87,10 @@ impl Policy {
         tables.add_connection(TargetId::NONE);
         tables.add_service_connection(service.id);
         drop(tables);
-        self.count(service.id, Reason::Opened);
-        self.count(service.id, Reason::Established);
+        let mut verdicts = self.verdicts.lock();
+        for reason in [Reason::Opened, Reason::Established] {
+            *verdicts.entry((service.id, reason)).or_default() += 1;
+        }
         Ok(ClientLease {
             policy: Arc::clone(self),
             service: service.id,
@@ -105,23 +108,8 @@ impl Policy {
         let tables = self.tables();
         let (service, _) = tables.service_at(choice.targets).ok_or(NoServer::Unknown)?;
         let refused = |reason| NoServer::Refused(refusal(&service, reason));
-        let (tried, now) = (tried_targets(&tables, choice)?, clock::now());
-        let preferred = choice
-            .preferred
-            .filter(|server| !choice.tried.contains(server));
-        let target = match (
-            preferred.and_then(|server| find_target(&tables, choice.targets, server)),
-            request.source,
-        ) {
-            (Some(target), _) => Ok(target),
-            (None, IpAddr::V4(_)) => {
-                connect::select(&*tables, &syn::<Ipv4>(request), &service, &tried, now)
-            }
-            (None, IpAddr::V6(_)) => {
-                connect::select(&*tables, &syn::<Ipv6>(request), &service, &tried, now)
-            }
-        };
-        let target = target.map_err(refused)?;
+        let now = clock::now();
+        let (target, tried) = select_target(&tables, request, choice, &service, now)?;
         // The queue is slower than kept connections, and might never become empty. So a request only
         // waits behind others if it could take their place.
         let is_limited = || {
@@ -146,6 +134,34 @@ impl Policy {
             has_queue: false,
         })
     }
+}
+
+/// Returns the target for a request, without counting it, and the targets that the selection has skipped.
+pub(crate) fn select_target(
+    tables: &MemoryTables,
+    request: &Addresses,
+    choice: Choice<'_>,
+    service: &Service,
+    now: Tick,
+) -> Result<(TargetId, TriedServers), NoServer> {
+    let tried = tried_targets(tables, choice)?;
+    let preferred = choice
+        .preferred
+        .filter(|server| !choice.tried.contains(server));
+    let target = match (
+        preferred.and_then(|server| find_target(tables, choice.targets, server)),
+        request.source,
+    ) {
+        (Some(target), _) => Ok(target),
+        (None, IpAddr::V4(_)) => {
+            connect::select(tables, &syn::<Ipv4>(request), service, &tried, now)
+        }
+        (None, IpAddr::V6(_)) => {
+            connect::select(tables, &syn::<Ipv6>(request), service, &tried, now)
+        }
+    };
+    let target = target.map_err(|reason| NoServer::Refused(refusal(service, reason)))?;
+    Ok((target, tried))
 }
 
 fn find_target(tables: &MemoryTables, listen: SocketAddr, server: SocketAddr) -> Option<TargetId> {
