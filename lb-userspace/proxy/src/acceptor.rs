@@ -19,7 +19,7 @@ use tracing::{debug, warn};
 
 use super::connection::{Client, Connection};
 use super::event_loop::{EventLoop, Token};
-use super::sockets::{Probes, accept, reset_options, set_options};
+use super::sockets::{Probes, accept, accept_another, reset_options, set_options};
 use super::tables::now_us;
 use super::worker::Command;
 use super::{Listening, Shared};
@@ -93,7 +93,8 @@ impl Acceptor {
             } else {
                 ACCEPTS_PER_TURN
             };
-            for _ in 0..attempts {
+            for attempt in 0..attempts {
+                let accept = if attempt == 0 { accept } else { accept_another };
                 match accept(listener) {
                     Ok((socket, address)) => {
                         if let Some(client) =
@@ -133,9 +134,15 @@ pub(super) fn for_http(
     Probes::HTTP.set(&socket);
     // The connections that are already in the listen queue have inherited the previous options.
     let has_old_clients = AtomicBool::new(true);
+    let has_accepted = AtomicBool::new(false);
     let (shared, listener) = (Arc::clone(shared), Arc::clone(&socket));
     let accept = move || {
-        let (socket, address) = accept(&listener).inspect_err(|error| {
+        let accepted = match has_accepted.load(Relaxed) {
+            true => accept_another(&listener),
+            false => accept(&listener),
+        };
+        has_accepted.store(accepted.is_ok(), Relaxed);
+        let (socket, address) = accepted.inspect_err(|error| {
             if error.kind() == ErrorKind::WouldBlock {
                 has_old_clients.store(false, Relaxed);
             }

@@ -10,6 +10,7 @@ use lb_config::{Config, Mode, Service, wildcard_of};
 use lb_kernel::firewall::ListenerFilter;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpTransparent;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
@@ -182,6 +183,16 @@ pub(super) fn accept(listener: &TcpListener) -> io::Result<(OwnedFd, SocketAddr)
     let (socket, client) = rustix::net::acceptfrom_with(listener, FLAGS)?;
     let client = client.and_then(|client| SocketAddr::try_from(client).ok());
     Ok((socket, client.ok_or(ErrorKind::ConnectionAborted)?))
+}
+
+/// Like [`accept`], for a listener that is probably empty, because it has just returned a connection.
+/// Linux creates a socket before it looks at the queue, so a failed `accept` costs ten times as much as `poll`.
+pub(super) fn accept_another(listener: &TcpListener) -> io::Result<(OwnedFd, SocketAddr)> {
+    let mut events = [PollFd::new(listener, PollFlags::IN)];
+    match poll(&mut events, Some(&Timespec::default())) {
+        Ok(0) => Err(ErrorKind::WouldBlock.into()),
+        _ => accept(listener),
+    }
 }
 
 /// Starts to connect to a server. A short connection needs no more options than this sets.
