@@ -1,8 +1,8 @@
 //! Selects servers from several threads, as the mode `http` does, and measures how long that takes.
 
 use std::hint::black_box;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::Weak;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::thread;
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,6 @@
 //! Tests `mode = "http"`. The tests play both the client and the servers, byte by byte.
 
+mod descriptors;
 mod faults;
 mod forwarded_for;
 mod http2;
