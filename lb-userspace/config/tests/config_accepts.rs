@@ -140,6 +140,7 @@ fn missing_keys_get_the_documented_defaults() {
             connections: 131_072,
             half_open: 16_384,
             max_connections: None,
+            http_memory: 512 << 20,
         }
     );
     assert_eq!(

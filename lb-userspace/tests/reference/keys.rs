@@ -69,7 +69,8 @@ pub enum Values {
     Any,
     Words(Vec<String>),
     Integers([u64; 2]),
-    Durations([String; 2]),
+    /// The range of a duration or a size.
+    WithUnits([String; 2]),
 }
 
 /// Returns the sections in the order of the file.
@@ -98,7 +99,8 @@ impl Section {
             key.name = name.clone();
             key.values = match key.types()[0] {
                 "word" => Values::Words(place().words(name)),
-                "duration" => Values::Durations(place().range(name, "1000years")),
+                "duration" => Values::WithUnits(place().range(name, "1000years")),
+                "size" => Values::WithUnits(place().range(name, "0MiB")),
                 "integer" | "port" => {
                     Values::Integers(place().range(name, -1).map(|end| end.parse().unwrap()))
                 }
@@ -130,7 +132,7 @@ impl Key {
                 let is_limit = self.types() == ["integer"] && *last <= 1_000_000;
                 (format!("{first} to {last}"), is_limit)
             }
-            Values::Durations([first, last]) => (format!("`{first:?}` to `{last:?}`"), true),
+            Values::WithUnits([first, last]) => (format!("`{first:?}` to `{last:?}`"), true),
         };
         match is_needed && !text.contains("{values}") {
             true => format!("{text} ({values})"),
@@ -239,7 +241,7 @@ fn each_key_has_the_types_of_the_parser() {
             (
                 "/".into(),
                 "a string",
-                has(&["string", "word", "duration", "system"]),
+                has(&["string", "word", "duration", "size", "system"]),
             ),
             (
                 200.into(),

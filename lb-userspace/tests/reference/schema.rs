@@ -119,6 +119,10 @@ fn forms_of(key: &Key) -> Vec<Value> {
                 let pattern = format!(r"^\s*[0-9].*[a-zA-Z]\s*$|{VARIABLE}");
                 vec![json!({ "type": "string", "pattern": pattern })]
             }
+            ("size", _) => {
+                let pattern = format!(r"^[0-9]+\s*[MG]iB$|{VARIABLE}");
+                vec![json!({ "type": "string", "pattern": pattern })]
+            }
             ("integer" | "port", Values::Integers([first, last])) => {
                 vec![json!({ "type": "integer", "minimum": first, "maximum": last })]
             }

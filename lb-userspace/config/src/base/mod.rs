@@ -2,6 +2,7 @@
 
 pub mod address;
 pub mod name;
+pub(crate) mod size;
 pub mod text;
 pub mod toml_text;
 pub mod word;

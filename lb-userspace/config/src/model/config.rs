@@ -251,7 +251,8 @@ words! {
     }
 }
 
-/// The sizes of the kernel's connection tables. They cannot change while the maps exist.
+/// Limits for all services together. The sizes of the kernel's connection tables cannot change while
+/// the maps exist.
 #[optfield(pub LimitKeys, doc = "The keys that a file sets.", attrs = add(derive(Default)), field_doc, field_attrs)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Limits {
@@ -263,6 +264,9 @@ pub struct Limits {
     /// Open connections of all services together. If the limit is reached, new connections are
     /// treated as if their service were full. `None`: only `connections` applies.
     pub max_connections: Option<u32>,
+    /// The bytes of requests and answers that the mode `http` may hold. A reload can change it.
+    #[serde(serialize_with = "print::size")]
+    pub http_memory: usize,
 }
 
 impl Limits {
@@ -278,6 +282,7 @@ impl Default for Limits {
             connections: 131_072,
             half_open: 16_384,
             max_connections: None,
+            http_memory: 512 << 20,
         }
     }
 }
@@ -346,3 +351,6 @@ pub(crate) const CONNECTIONS_RANGE: RangeInclusive<u32> = 16..=4_194_304;
 
 /// Allowed values of `max_connections`.
 pub(crate) const MAX_CONNECTIONS_RANGE: RangeInclusive<u32> = 1..=*CONNECTIONS_RANGE.end();
+
+/// Allowed values of `limits.http_memory`, in bytes.
+pub(crate) const HTTP_MEMORY_RANGE: RangeInclusive<usize> = 16 << 20..=1 << 40;

@@ -20,6 +20,7 @@ use super::{
     Condition, Config, ConnectionAction, Header, LocalClients, LogOutput, LoggedConnections,
     Pattern, Pool, RolePage, StatusRange, Tls,
 };
+use crate::base::size::format_size;
 use crate::base::toml_text::{Writer, to_table};
 use crate::word::Word as _;
 
@@ -160,6 +161,15 @@ pub fn duration<S: Serializer>(
     let time: Option<Duration> = (*time).into();
     let text = time.map(|time| humantime::format_duration(time).to_string());
     text.serialize(out)
+}
+
+/// Prints a size with its unit.
+pub(super) fn size<S: Serializer>(
+    bytes: &(impl Copy + Into<Option<usize>>),
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    let bytes: Option<usize> = (*bytes).into();
+    bytes.map(format_size).serialize(out)
 }
 
 /// Prints bytes as a string if they are printable, else as hexadecimal digits.

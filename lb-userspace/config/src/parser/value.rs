@@ -14,6 +14,7 @@ use super::fields::type_name;
 use super::problem::suggest_word;
 use crate::base::address::check_unicast;
 use crate::base::name::check_interface_name;
+use crate::base::size::{format_size, parse_size};
 use crate::base::text::parse_hex;
 use crate::base::word::Word;
 use crate::model::config::NO_CGROUP;
@@ -120,6 +121,27 @@ pub(crate) fn duration(
             Err(_) => Err(format!(
                 "\"{text}\" is not a duration; write a number and a unit: \"100ms\", \"2s\", \"5m\""
             )),
+        }
+    }
+}
+
+/// Returns a parser for sizes within `range`, which are strings with units. It returns bytes.
+pub(crate) fn size(range: RangeInclusive<usize>) -> impl Fn(&DeValue<'_>) -> Result<usize, String> {
+    const FIX: &str = "write a whole number and a unit: \"512MiB\", \"2GiB\"";
+    move |value| {
+        if let DeValue::Integer(number) = value {
+            return Err(format!("{number} has no unit; {FIX}"));
+        }
+        let text = text(value)?;
+        match parse_size(text) {
+            Some(bytes) if range.contains(&bytes) => Ok(bytes),
+            Some(_) => {
+                let (first, last) = (format_size(*range.start()), format_size(*range.end()));
+                Err(format!(
+                    "\"{text}\" is out of range; write \"{first}\" to \"{last}\""
+                ))
+            }
+            None => Err(format!("\"{text}\" is not a size; {FIX}")),
         }
     }
 }

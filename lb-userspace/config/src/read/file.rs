@@ -17,7 +17,7 @@ use super::pool::ParsedPool;
 use super::service::ParsedService;
 use super::{listen, log, peers, pool, service, web};
 use crate::base::name::{PoolName, ServiceName, check_name};
-use crate::model::config::{CONNECTIONS_RANGE, MAX_CONNECTIONS_RANGE};
+use crate::model::config::{CONNECTIONS_RANGE, HTTP_MEMORY_RANGE, MAX_CONNECTIONS_RANGE};
 use crate::model::{
     ActiveBalancers, Config, Firewall, Hook, Limits, LocalClients, Mode, Peers, Snat, Timeouts,
 };
@@ -380,6 +380,8 @@ fn read_limits(mut fields: Fields<'_>) -> Limits {
         fields.report(&total.span(), reason);
     }
     limits.max_connections = total.map(Spanned::into_inner);
+    let http_memory = value::size(HTTP_MEMORY_RANGE);
+    fields.set("http_memory", http_memory, &mut limits.http_memory);
     fields.report_unknown_keys();
     limits
 }
