@@ -158,6 +158,30 @@ fn too_many_services_are_rejected() {
 }
 
 #[test]
+fn another_route_for_reads_needs_a_service_and_targets_of_its_own() {
+    let problems = |ports: u16, servers: u8, reads: &str| {
+        let servers = Vec::from_iter((1..=servers).map(|it| format!("10.0.0.{it}")));
+        problems(&format!(
+            "pool.p = {{ system = 'raft', server = {servers:?} }}
+            [service.s]
+            listen = '10.0.1.1:1-{ports}'
+            pool = 'p'
+            mode = 'http'
+            route = 'leader'
+            reads = '{reads}'"
+        ))
+        .concat()
+    };
+    assert_eq!(problems(4096, 7, "leader"), "");
+    assert_eq!(problems(2048, 7, "replicas-first"), "");
+    for (ports, servers, expected) in [(2049, 1, "services: 4098"), (2048, 8, "targets: 32768")] {
+        let found = problems(ports, servers, "replicas-first");
+        assert!(found.contains(expected), "{found}");
+        assert!(found.ends_with("`reads` counts twice"), "{found}");
+    }
+}
+
+#[test]
 fn an_unreadable_file_is_named_in_the_error() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().display();

@@ -152,6 +152,11 @@ impl Service {
         Some(self.listen.ip()).filter(is_vip)
     }
 
+    /// Returns the route of the reads if they need their own [entry](super::Config::expand_reads).
+    pub(crate) fn separate_reads(&self) -> Option<Route> {
+        self.reads.filter(|&route| route != self.route)
+    }
+
     /// Returns true if connections from `peer` must begin with a header of the PROXY protocol.
     pub fn expects_proxy_header(&self, peer: IpAddr) -> bool {
         let peer = peer.to_canonical();

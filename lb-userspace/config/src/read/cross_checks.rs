@@ -279,12 +279,19 @@ impl ParsedFile<'_> {
         let mut targets: u64 = 0;
         let mut rules = 0;
         let mut services: u64 = 0;
+        let mut note = "";
         for service in self.services() {
             let listener_count = service.listener_count.max(1);
-            services += listener_count as u64;
+            let mut entries = listener_count;
+            // The positions of the two values are not compared.
+            if service.reads.is_some() && service.reads != service.route {
+                entries *= 2;
+                note = "; a port with another route for `reads` counts twice";
+            }
+            services += entries as u64;
             let count =
                 |parsed: &ParsedPool| parsed.pool.servers.len() + parsed.pool.host_servers.len();
-            targets += (self.pool_of(service).map_or(0, count) * listener_count) as u64;
+            targets += (self.pool_of(service).map_or(0, count) * entries) as u64;
             rules += (service.rules.len() + service.accept_proxy.len()) * listener_count;
             // Target ID 0 is reserved.
             let limits = [
@@ -297,7 +304,7 @@ impl ParsedFile<'_> {
             if let Some((kind, used, maximum)) = exceeded_limit {
                 let reason = format!(
                     "too many {kind}: {used} up to this service, but the maximum is {maximum}; use \
-                     fewer services, or fewer servers in their pools"
+                     fewer services, or fewer servers in their pools{note}"
                 );
                 problems.report(&service.span, reason);
                 return false;

@@ -15,7 +15,7 @@ impl Config {
     pub fn expand_reads(mut self) -> Self {
         let (mut taken, mut added) = (BTreeSet::new(), BTreeMap::new());
         for service in self.configured_services() {
-            let Some(route) = service.reads.filter(|&route| route != service.route) else {
+            let Some(route) = service.separate_reads() else {
                 continue;
             };
             let listen = match service.is_wildcard {
