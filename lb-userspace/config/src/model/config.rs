@@ -24,6 +24,9 @@ pub struct Config {
     /// True if the agent has selected `interfaces`, so the file excludes no interface.
     #[serde(skip)]
     pub has_default_interfaces: bool,
+    /// True if the tables have no room for some listeners of [`Config::expand_wildcards`].
+    #[serde(skip)]
+    pub omits_addresses: bool,
     /// The clients that `allow = "private"` admits, after [`Config::expand_private`].
     #[serde(skip)]
     pub private_clients: BTreeSet<IpNet>,

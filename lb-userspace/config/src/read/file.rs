@@ -263,6 +263,7 @@ fn read<'a>(document: &'a DeTable<'a>, text: &str, problems: &'a Problems) -> Op
     Some(Config {
         interfaces,
         has_default_interfaces: false,
+        omits_addresses: false,
         private_clients: BTreeSet::new(),
         cgroup: parsed.cgroup.clone(),
         hook: hook.unwrap_or_default(),

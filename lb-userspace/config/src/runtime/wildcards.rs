@@ -13,6 +13,24 @@ use crate::model::{Config, LocalClients, Service};
 /// Maximum number of addresses of each family. A node of Kubernetes can have thousands.
 const WILDCARD_ADDRESSES_MAX: usize = lb_common::tables::siblings::SIBLINGS_MAX as usize - 1;
 
+/// The room in the tables for further listeners.
+struct FreeEntries {
+    services: usize,
+    targets: usize,
+}
+
+impl FreeEntries {
+    /// Reserves the entries of a listener with so many `servers`. Returns false if they do not fit.
+    fn reserve(&mut self, servers: usize) -> bool {
+        let fits = self.services > 0 && self.targets >= servers;
+        if fits {
+            self.services -= 1;
+            self.targets -= servers;
+        }
+        fits
+    }
+}
+
 /// Returns the same port at all addresses of the same family.
 pub const fn wildcard_of(listen: SocketAddr) -> SocketAddr {
     let any = match listen {
@@ -74,10 +92,10 @@ impl Config {
 
     /// Returns how many addresses each wildcard can have in the tables, beside the loopback address.
     /// Half of the targets stay free for changes.
-    pub fn wildcard_room(&self) -> usize {
+    fn wildcard_room(&self) -> usize {
         let services = self.configured_services();
-        let servers = |it: &Service| self.pools.get(&it.pool).map_or(0, |it| it.servers.len());
-        let room = |capacity: u32, size: &dyn Fn(&Service) -> usize| {
+        let reads = services.clone().filter_map(Service::separate_reads).count();
+        let room = |capacity: usize, size: &dyn Fn(&Service) -> usize| {
             let sum = |is_wildcard| -> usize {
                 services
                     .clone()
@@ -85,20 +103,46 @@ impl Config {
                     .map(size)
                     .sum()
             };
-            (capacity as usize).saturating_sub(sum(false)) / sum(true).max(1)
+            capacity.saturating_sub(sum(false)) / sum(true).max(1)
         };
-        let room = room(ServiceId::CAPACITY, &|_| 1).min(room(TargetId::CAPACITY / 2, &servers));
+        let for_services = room((ServiceId::CAPACITY as usize).saturating_sub(reads), &|_| 1);
+        let for_targets = room(TargetId::CAPACITY as usize / 2, &|it| {
+            self.count_servers(it)
+        });
+        let room = for_services.min(for_targets);
         room.saturating_sub(1).clamp(1, WILDCARD_ADDRESSES_MAX)
+    }
+
+    fn count_servers(&self, service: &Service) -> usize {
+        self.pools
+            .get(&service.pool)
+            .map_or(0, |it| it.servers.len())
+    }
+
+    /// Returns the room that is left if each service has one listener, and its entry for reads.
+    fn free_entries(&self) -> FreeEntries {
+        let mut free = FreeEntries {
+            services: ServiceId::CAPACITY as usize,
+            // Target ID 0 is reserved.
+            targets: TargetId::CAPACITY as usize - 1,
+        };
+        for service in self.configured_services() {
+            let entries = 1 + usize::from(service.separate_reads().is_some());
+            free.services = free.services.saturating_sub(entries);
+            free.targets = (free.targets).saturating_sub(entries * self.count_servers(service));
+        }
+        free
     }
 
     /// Returns the configuration with a listener for each of the host's `addresses`, in place of
     /// each wildcard. The first listener keeps the name of the service. The others are named like
     /// `write@10.0.0.5`, so that their names do not change if addresses come and go.
     ///
-    /// A service with a specific address has priority.
+    /// A service with a specific address has priority. Further listeners for which the tables have no room
+    /// are left out, even that of the loopback address, and set [`Config::omits_addresses`].
     #[must_use]
     pub fn expand_wildcards(mut self, addresses: &[IpAddr]) -> Self {
-        let room = self.wildcard_room();
+        let (room, mut free) = (self.wildcard_room(), self.free_entries());
         let is_wildcard = |_: &_, service: &mut Service| service.listen.ip().is_unspecified();
         let wildcards: Vec<_> = self.services.extract_if(.., is_wildcard).collect();
         if wildcards.is_empty() {
@@ -107,12 +151,25 @@ impl Config {
         let services = self.services.values();
         let taken: BTreeSet<SocketAddr> = services.map(|service| service.listen).collect();
         for (name, service) in wildcards {
-            let addresses = self.addresses_for(&service, addresses, room).into_iter();
+            let mut addresses = addresses_of_family(addresses, service.listen.ip());
+            self.omits_addresses |= addresses.len() > room;
+            addresses.truncate(room);
+            if addresses.is_empty() || self.serves_loopback(&service) {
+                addresses.push(match service.listen {
+                    SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+                    SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+                });
+            }
+            let addresses = addresses.into_iter();
             let listeners = addresses.map(|ip| SocketAddr::new(ip, service.listen.port()));
-            for (index, listen) in listeners.filter(|free| !taken.contains(free)).enumerate() {
+            for (index, listen) in listeners.filter(|it| !taken.contains(it)).enumerate() {
                 let name = match index {
                     0 => name.clone(),
-                    _ => name.at_address(listen.ip()),
+                    _ if free.reserve(self.count_servers(&service)) => name.at_address(listen.ip()),
+                    _ => {
+                        self.omits_addresses = true;
+                        break;
+                    }
                 };
                 let listener = Service {
                     name: name.clone(),
@@ -126,24 +183,9 @@ impl Config {
         self
     }
 
-    /// Returns the addresses with the family of the service's wildcard. The loopback address is only
-    /// left out if no program can use it, and there is another address.
-    fn addresses_for(&self, service: &Service, addresses: &[IpAddr], room: usize) -> Vec<IpAddr> {
-        let wildcard = service.listen.ip();
-        let mut seen = BTreeSet::new();
-        let addresses = addresses.iter().copied().filter(|address| {
-            address.is_ipv4() == wildcard.is_ipv4()
-                && !address.is_loopback()
-                && seen.insert(*address)
-        });
-        let mut addresses: Vec<IpAddr> = addresses.take(room).collect();
-        if addresses.is_empty() || self.cgroup != LocalClients::None || service.mode.is_proxy() {
-            addresses.push(match wildcard {
-                IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
-                IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
-            });
-        }
-        addresses
+    /// Returns true if a program can reach the service at the loopback address.
+    fn serves_loopback(&self, service: &Service) -> bool {
+        self.cgroup != LocalClients::None || service.mode.is_proxy()
     }
 
     /// Checks that no expanded wildcard has the address of a server on this host. The service would
@@ -175,6 +217,15 @@ impl Config {
             )),
         }
     }
+}
+
+/// Returns the addresses with the family of `wildcard`, in their order, without loopback addresses and duplicates.
+fn addresses_of_family(addresses: &[IpAddr], wildcard: IpAddr) -> Vec<IpAddr> {
+    let mut seen = BTreeSet::new();
+    let addresses = addresses.iter().copied().filter(|address| {
+        address.is_ipv4() == wildcard.is_ipv4() && !address.is_loopback() && seen.insert(*address)
+    });
+    addresses.collect()
 }
 
 #[cfg(test)]
@@ -221,6 +272,34 @@ mod tests {
     fn the_service_exists_on_a_host_without_addresses() {
         let config = expand("cgroup = \"none\"", &service("s", "*:81"), &[]);
         assert_eq!(listeners(&config), ["s 127.0.0.1:81"]);
+    }
+
+    #[test]
+    fn further_listeners_only_take_the_room_that_is_left() {
+        let reads = "mode = 'http'\nreads = 'replicas-first'";
+        for (ports, servers, keys, addresses, entries, omits) in [
+            (2048, 1, "", 1, 4096, false),
+            (2049, 1, "", 1, 4096, true),
+            (4096, 1, "", 1, 4096, true),
+            (4096, 1, "", 0, 4096, false),
+            (2048, 1, reads, 1, 4096, true),
+            // Each port has two addresses, the loopback address and its reads.
+            (1000, 1, reads, 3, 4000, true),
+            (1000, 16, "", 1, 2000, false),
+            (1000, 20, "", 1, 32_767 / 20, true),
+        ] {
+            let servers = Vec::from_iter((1..=servers).map(|it| format!("10.0.0.{it}")));
+            let text = format!(
+                "pool.p = {{ system = 'raft', server = {servers:?} }}
+                [service.s]\nlisten = '*:1-{ports}'\npool = 'p'\nroute = 'leader'\n{keys}"
+            );
+            let addresses = Vec::from_iter((0..addresses).map(|it| IpAddr::from([10, 0, 1, it])));
+            let config = Config::parse(&text).unwrap().expand_wildcards(&addresses);
+            let config = config.expand_reads();
+            assert_eq!(config.configured_services().count(), ports, "{text}");
+            let found = (config.services.len(), config.omits_addresses);
+            assert_eq!(found, (entries, omits), "{text}");
+        }
     }
 
     #[test]

@@ -99,12 +99,7 @@ impl Balancer {
         let mut layers = self.layers.clone();
         layers.network.clone_from(&self.network);
         match self.validate(&layers, clock) {
-            Ok(config) => {
-                if self.network.omits_addresses(&config) {
-                    self.report(Report::OmittedAddresses);
-                }
-                self.begin(Transaction::new(layers, Vec::new()));
-            }
+            Ok(_) => self.begin(Transaction::new(layers, Vec::new())),
             Err(blocked) => {
                 let text = format!("cannot listen on the new addresses of this host: {blocked}");
                 self.report(Report::Unusable(text));

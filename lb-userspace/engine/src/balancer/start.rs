@@ -108,7 +108,7 @@ impl Startup {
         self.layers.network = network;
         let config = self.layers.effective(clock);
         config.check_wildcard_loops()?;
-        if self.layers.network.omits_addresses(&config) {
+        if config.omits_addresses {
             self.actions.push_back(Report::OmittedAddresses.into());
         }
         Ok(config)

@@ -267,6 +267,22 @@ fn all_services_share_the_rules_for_private_clients() {
 }
 
 #[test]
+fn all_services_fit_the_tables_at_the_cost_of_their_loopback_address() {
+    let file = |count| wildcard_file("10.0.0.1:8080", count);
+    let mut host = Host::start(&file(1), Files::new());
+    let own = std::net::IpAddr::from([10, 0, 0, 5]);
+    host.balancer.set_own_addresses(vec![own], clock());
+    host.execute();
+    assert!(!host.reports.contains(&Report::OmittedAddresses));
+
+    let reload = Request::Reload(Box::new(Config::parse(&file(4095)).unwrap()));
+    host.request(reload).unwrap();
+    assert!(host.reports.contains(&Report::OmittedAddresses));
+    let listeners = host.balancer.agent.installed().services.keys();
+    assert_eq!(listeners.filter(|it| it.ip() == own).count(), 4095);
+}
+
+#[test]
 fn the_private_rules_that_release_0_8_has_written_for_each_service_are_replaced() {
     let file = wildcard_file("10.0.0.1:8080", 1);
     let new = Host::start(&file, Files::new());

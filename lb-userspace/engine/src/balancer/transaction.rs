@@ -123,6 +123,9 @@ impl Balancer {
         self.actions.extend(transaction.on_commit);
         self.actions.push_back(BalancerAction::Configure);
         let config = Box::new(new.effective(clock));
+        if config.omits_addresses && !self.config().omits_addresses {
+            self.report(Report::OmittedAddresses);
+        }
         self.handle_events(clock.now, [Event::Configured { config }]);
         self.actions.push_back(BalancerAction::FinishConfiguration);
         if let Some(reply) = transaction.reply {

@@ -27,26 +27,6 @@ impl HostNetwork {
         let config = config.expand_wildcards(&self.addresses);
         config.expand_private(&self.addresses).expand_reads()
     }
-
-    /// Returns true if a wildcard of `config` cannot have all addresses.
-    pub(crate) fn omits_addresses(&self, config: &Config) -> bool {
-        let addresses = self
-            .addresses
-            .iter()
-            .filter(|address| !address.is_loopback());
-        let count = |is_ipv4| {
-            addresses
-                .clone()
-                .filter(|address| address.is_ipv4() == is_ipv4)
-                .count()
-        };
-        let mut wildcards = config
-            .services
-            .values()
-            .filter(|service| service.is_wildcard);
-        let room = config.wildcard_room();
-        wildcards.any(|service| count(service.listen.is_ipv4()) > room)
-    }
 }
 
 #[cfg(test)]

@@ -130,6 +130,7 @@ pub fn config(services: &[Service]) -> Config {
     Config {
         haproxy_socket: Default::default(),
         has_default_interfaces: false,
+        omits_addresses: false,
         private_clients: Default::default(),
         path_check: true,
         interfaces: vec!["eth0".into()],
