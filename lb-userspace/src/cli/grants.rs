@@ -109,6 +109,11 @@ pub(super) fn fill_in(text: &str, user: Option<&str>, source: Option<IpAddr>) ->
     };
     let prefix = source.map(|source| ipnet::IpNet::from(source).to_string());
     let source = source.map(|source| source.to_string());
+    // Only a command needs a placeholder, which the operator replaces.
+    let text = match source {
+        Some(_) => text.to_owned(),
+        None => text.replace("the address {source}", "this host's address"),
+    };
     text.replace("{source_prefix}", prefix.as_deref().unwrap_or("ADDRESS/32"))
         .replace("{source}", source.as_deref().unwrap_or("ADDRESS"))
         .replace("{user}", user)
@@ -124,4 +129,25 @@ pub(super) fn source_address(server: SocketAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind(any).ok()?;
     socket.connect(server).ok()?;
     Some(socket.local_addr().ok()?.ip()).filter(|source| !source.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use lb_config::System;
+
+    use super::*;
+
+    #[test]
+    fn only_commands_have_a_placeholder_for_an_unknown_source() {
+        for system in System::all() {
+            let texts = system.init.note.iter().chain(&system.init.setup);
+            for line in texts.flat_map(|text| text.lines()) {
+                let line = fill_in(line, None, None);
+                assert!(line.starts_with(' ') || !line.contains("ADDRESS"), "{line}");
+            }
+        }
+        let note = "Clients have the address {source}.";
+        let known = fill_in(note, None, Some([10, 0, 0, 5].into()));
+        assert_eq!(known, "Clients have the address 10.0.0.5.");
+    }
 }
