@@ -77,6 +77,29 @@ fn pools_and_services_with_the_names_of_keys_are_printed() {
 }
 
 #[test]
+fn allow_cleartext_is_printed_for_each_login_to_postgresql() {
+    for (system, keys, expected) in [
+        ("postgresql", "login.user = 'u'", Some(false)),
+        ("postgresql", "login.allow_cleartext = true", Some(true)),
+        ("patroni", "sessions.login.user = 'u'", Some(false)),
+        ("patroni", "login = { user = 'u', password = 'p' }", None),
+        ("mysql", "login.user = 'u'", None),
+        ("redis", "login.password = 'p'", None),
+    ] {
+        let text = format!(
+            "pool.p = {{ system = '{system}', server = '10.0.0.1', {keys} }}
+            service.s = {{ listen = '10.0.0.9:1', pool = 'p', route = 'leader' }}"
+        );
+        let config = Config::parse(&text).unwrap();
+        let printed = config.to_string();
+        let value = printed.split_once("allow_cleartext = ");
+        let value = value.map(|(_, rest)| rest.starts_with("true"));
+        assert_eq!(value, expected, "{printed}");
+        assert_eq!(Config::parse(&printed).unwrap(), config);
+    }
+}
+
+#[test]
 fn the_raft_example_has_two_services_and_three_servers() {
     let config = example("raft-kv.toml");
     assert_eq!(config.interfaces, ["eth0"]);

@@ -18,7 +18,7 @@ use super::config::NO_CGROUP;
 use super::secrets::{HIDDEN, Secrets, hide_passwords, hide_query};
 use super::{
     Condition, Config, ConnectionAction, Header, LocalClients, LogOutput, LoggedConnections,
-    Pattern, Pool, RolePage, StatusRange, Tls,
+    Pattern, Pool, Protocol, RolePage, StatusRange, Tls,
 };
 use crate::base::size::format_size;
 use crate::base::toml_text::{Writer, to_table};
@@ -52,6 +52,7 @@ impl Config {
                 if let Some(login) = &pool.check.login {
                     keys.insert("login".to_owned(), to_table(login).into());
                 }
+                add_allow_cleartext(keys, pool);
                 if let Some(discover) = &pool.discover
                     && let [pointer] = discover.list.as_slice()
                 {
@@ -69,6 +70,18 @@ impl Config {
         remove_unsupported_keys(&mut file);
         file
     }
+}
+
+/// Adds the default of `allow_cleartext` to the logins for PostgreSQL. All others reject the key.
+fn add_allow_cleartext(keys: &mut Table, pool: &Pool) {
+    let add = |login: Option<&mut Value>, protocol| {
+        if let (Some(Value::Table(login)), Some(Protocol::Postgresql)) = (login, protocol) {
+            login.entry("allow_cleartext").or_insert(false.into());
+        }
+    };
+    add(keys.get_mut("login"), pool.check.kind.protocol());
+    let of_sessions = keys.get_mut("sessions").and_then(|it| it.get_mut("login"));
+    add(of_sessions, pool.sessions.as_ref().map(|it| it.protocol));
 }
 
 pub(super) fn hide_secrets(table: &mut Table, variables: &Secrets) {
