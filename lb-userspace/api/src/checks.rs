@@ -72,6 +72,8 @@ pub enum CheckCause {
     OnlyHttp2,
     /// The gRPC server has no health service, or that does not know the service.
     UnknownService,
+    /// The checks reject the certificates of all servers, which is treated like a rejected login.
+    Certificate,
 }
 
 impl CheckStatus {

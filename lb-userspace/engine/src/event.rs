@@ -349,6 +349,14 @@ impl CheckReport {
             .is_some_and(|report| report.role == Role::Unknown);
         match self.outcome {
             Outcome::ConnectFailed => Some(CheckCause::Network),
+            Outcome::LoginRejected
+                if self
+                    .certificate
+                    .as_ref()
+                    .is_some_and(|it| it.rejected_since.is_some()) =>
+            {
+                Some(CheckCause::Certificate)
+            }
             Outcome::OnlyHttp2 => Some(CheckCause::OnlyHttp2),
             Outcome::UnknownService => Some(CheckCause::UnknownService),
             _ if self.only_check_port_refuses() => Some(CheckCause::OnlyCheckPort),

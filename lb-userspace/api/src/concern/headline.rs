@@ -34,7 +34,7 @@ impl Problem {
         let check = server.check.as_ref()?;
         if server.is_full {
             Some(Self::Full)
-        } else if server.rejects_login {
+        } else if server.rejects_login && check.cause != Some(CheckCause::Certificate) {
             Some(Self::RejectsLogin)
         } else if check.is_inconclusive() {
             Some(Self::ServerUnchecked)

@@ -66,6 +66,11 @@ fn servers_stay_in_use_if_all_fail_the_verification_also_after_a_restart() {
     assert_eq!(test.writer(), Some(1));
     assert_eq!(test.states_and_codes(), ["UP L7AUTH"; 3]);
     assert!(test.agent.status(test.now).pools[0].is_blind);
+    let headline = test.agent.status(test.now).headline().unwrap();
+    assert!(
+        headline.contains("n1, n2 and n3 cannot be checked"),
+        "{headline}"
+    );
 
     (test.agent, _) = Agent::new(write_and_read(), test.agent.installed().clone(), test.now);
     let actions = test.keep_failing_verification(&[1, 2, 3], test.now);
