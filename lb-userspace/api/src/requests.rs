@@ -24,7 +24,7 @@ pub struct ReadsStatus {
 /// Returns the name of a service for display: `api`, or `api (reads)` for the targets of its reads.
 pub fn service_label(service: &ServiceName, is_for_reads: bool) -> String {
     match is_for_reads {
-        true => format!("{} (reads)", service.without_address()),
+        true => format!("{service} (reads)"),
         false => service.to_string(),
     }
 }

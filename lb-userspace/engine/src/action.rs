@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use lb_api::{ServerState, ServiceState};
 use lb_common::tables::target::TargetId;
-use lb_config::{Host, PoolName, ResolvedAddresses, ServerName, ServiceName};
+use lb_config::{Host, PoolName, ResolvedAddresses, ServerName, ServiceLabel, ServiceName};
 
 use crate::event::{NextHop, ServerPath};
 use crate::queue::Wait;
@@ -203,7 +203,7 @@ pub enum Notice {
     /// A service has got its first target, has lost its last target, or was paused or resumed.
     Service {
         /// The service.
-        service: ServiceName,
+        service: ServiceLabel,
         /// The new state.
         state: ServiceState,
         /// True if the service was paused before.
@@ -223,14 +223,14 @@ pub enum Notice {
     /// No connection of this service waits for a server any more.
     WaitEnded {
         /// The service.
-        service: ServiceName,
+        service: ServiceLabel,
         /// How many connections have waited, and for how long.
         wait: Wait,
     },
     /// The BPF maps have no space for a service or a server.
     TablesFull {
         /// The service.
-        service: ServiceName,
+        service: ServiceLabel,
         /// The server, or `None` if there is no space for the service itself.
         server: Option<SocketAddr>,
     },
@@ -274,8 +274,8 @@ impl Notice {
     }
 }
 
-fn label(service: &ServiceName) -> String {
-    lb_api::service_label(service, service.is_for_reads())
+fn label(service: &ServiceLabel) -> String {
+    lb_api::service_label(&service.name, service.is_for_reads)
 }
 
 impl fmt::Display for Notice {

@@ -626,9 +626,12 @@ impl Agent {
     /// Returns the configured service with this ID and its pool.
     pub(crate) fn service_by_id(&self, service: ServiceId) -> Option<(&Service, &Pool)> {
         let record = self.services.records().get(&service)?;
-        let service = self.services.name_at(&record.listen)?;
-        let service = self.config.services.get(service)?;
+        let service = self.service_at(&record.listen)?;
         Some((service, self.pools.get(&service.pool)?))
+    }
+
+    fn service_at(&self, listen: &SocketAddr) -> Option<&Service> {
+        self.config.services.get(self.services.name_at(listen)?)
     }
 
     /// Returns true for a target that only has open or replicated connections, because new ones reach

@@ -76,7 +76,7 @@ impl Services {
                 service.name.without_address(),
                 config.pools.get(&service.pool)?,
             );
-            let reads = config.services.get(&name.for_reads()).unwrap_or(service);
+            let reads = config.reads_of(service).unwrap_or(service);
             let settings = Settings {
                 state: Arc::clone(states.entry(name.clone()).or_default()),
                 name,

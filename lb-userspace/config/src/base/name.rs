@@ -125,18 +125,7 @@ impl ServiceName {
         format!("{self}@{address}").into()
     }
 
-    /// Returns the name of the targets for the reads of a service in the mode `http`.
-    #[must_use]
-    pub fn for_reads(&self) -> Self {
-        format!("{}@reads", self.without_address()).into()
-    }
-
-    /// Returns true for a name from [`Self::for_reads`].
-    pub fn is_for_reads(&self) -> bool {
-        self.0.ends_with("@reads")
-    }
-
-    /// Returns true for a name from [`Self::at_address`] or [`Self::for_reads`].
+    /// Returns true for a name from [`Self::at_address`].
     pub fn has_address(&self) -> bool {
         self.0.contains('@')
     }

@@ -142,7 +142,7 @@ impl Config {
     /// Returns a message for each pool whose clients go to the port of its cluster manager, such as
     /// Patroni's API. All checks pass then, but no client works.
     pub fn suspicious_ports(&self) -> impl Iterator<Item = String> {
-        self.services.values().filter(|it| !it.name.has_address()).filter_map(|service| {
+        self.services.values().filter(|it| it.is_configured()).filter_map(|service| {
             let pool = self.pools.get(&service.pool)?;
             // Only such a manager has checks over HTTP, and sessions in another protocol.
             let is_managed = pool.sessions.is_some() && pool.check.kind.protocol().is_none();

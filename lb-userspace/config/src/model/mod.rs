@@ -63,7 +63,9 @@ pub use role::{
     RoleSource, Sentinel,
 };
 pub use secrets::Secrets;
-pub use service::{ForwardedFor, Pause, QuietTime, RULES_MAX, Service, ServiceKeys};
+pub use service::{
+    ForwardedFor, Pause, QuietTime, RULES_MAX, Service, ServiceKeys, ServiceKind, ServiceLabel,
+};
 pub use sessions::{SessionState, Sessions};
 pub use system::{Advice, InitHints, MemberSearch, System};
 pub use web::{Certificate, HaproxySocket, StatisticsPage, Web};

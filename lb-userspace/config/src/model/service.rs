@@ -21,6 +21,9 @@ pub struct Service {
     /// The service's name: `kv-write` in `[service.kv-write]`.
     #[serde(skip)]
     pub name: ServiceName,
+    /// Whether the file names this entry, or the agent has derived it.
+    #[serde(skip)]
+    pub kind: ServiceKind,
     /// The VIP and port. They are unique among all services, and never the address of a server.
     /// An unspecified address is a wildcard: see [`Config::expand_wildcards`](super::Config::expand_wildcards).
     pub listen: SocketAddr,
@@ -148,8 +151,30 @@ impl Service {
 
     /// Returns the VIP, unless the service listens on all addresses of the host, or [on none](super::Config::expand_reads).
     pub fn vip(&self) -> Option<IpAddr> {
-        let is_vip = |ip: &IpAddr| !self.is_wildcard && !ip.is_unspecified() && !ip.is_multicast();
+        let is_vip =
+            |ip: &IpAddr| !self.is_wildcard && !ip.is_unspecified() && !self.is_for_reads();
         Some(self.listen.ip()).filter(is_vip)
+    }
+
+    /// Returns true if the file names this entry.
+    pub fn is_configured(&self) -> bool {
+        self.kind == ServiceKind::Configured
+    }
+
+    /// Returns true if this entry only has the targets for the reads of a service.
+    pub fn is_for_reads(&self) -> bool {
+        self.kind == ServiceKind::Reads
+    }
+
+    /// Returns the name that operators see for this entry.
+    pub fn label(&self) -> ServiceLabel {
+        ServiceLabel {
+            name: match self.kind {
+                ServiceKind::Configured | ServiceKind::FurtherListener => self.name.clone(),
+                ServiceKind::Reads => self.name.without_address(),
+            },
+            is_for_reads: self.is_for_reads(),
+        }
     }
 
     /// Returns the route of the reads if they need their own [entry](super::Config::expand_reads).
@@ -170,6 +195,27 @@ impl Service {
         let port = self.server_port.unwrap_or(address.port());
         SocketAddr::new(address.ip(), port)
     }
+}
+
+/// What an entry of [`Config::services`](super::Config::services) stands for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServiceKind {
+    /// A listener of the file. For a wildcard, it has the first address.
+    Configured,
+    /// A [wildcard](super::Config::expand_wildcards) at a further address.
+    FurtherListener,
+    /// The targets for [the reads](super::Config::expand_reads) of a service. It accepts no connection, and
+    /// its name and address are only keys.
+    Reads,
+}
+
+/// The name that operators see for an entry of the tables.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceLabel {
+    /// The name of the listener. For reads, it is that of their service.
+    pub name: ServiceName,
+    /// True for [`ServiceKind::Reads`].
+    pub is_for_reads: bool,
 }
 
 /// How the client's address is put into the header `X-Forwarded-For`.

@@ -18,7 +18,7 @@ use crate::model::config::MAX_CONNECTIONS_RANGE;
 use crate::model::service::RULES_MAX;
 use crate::model::{
     Access, AccessRules, Algorithm, ConnectionAction, Mode, OnIdle, QuietTime, Rate, ReplicaTest,
-    Route, Service, SourceLimits,
+    Route, Service, ServiceKind, SourceLimits,
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
@@ -130,6 +130,7 @@ pub(super) fn read(
         let is_default = hides_servers && listen.ip().is_unspecified();
         Some(Service {
             name: listen::listener_name(&name, index),
+            kind: ServiceKind::Configured,
             listen,
             is_wildcard: false,
             server_port: server_port

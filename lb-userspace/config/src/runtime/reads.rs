@@ -1,12 +1,17 @@
 //! A service in the mode `http` can have another route for its reads. Tables and queues have one set of
 //! targets for each address, so these reads get a service of their own. It has a multicast address, at
 //! which nobody can listen, and a name like that of a further listener, so views show one service.
+//! Only this file knows the two formats; other code asks for the [`ServiceKind`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::wildcards::wildcard_of;
-use crate::model::{AccessRules, Config, ConnectionAction, Mode, Route, Service, SourceLimits};
+use crate::base::name::ServiceName;
+use crate::model::{
+    AccessRules, Config, ConnectionAction, Mode, Route, Service, ServiceKind, ServiceLabel,
+    SourceLimits,
+};
 
 impl Config {
     /// Returns the configuration with a service for each `reads` that differs from `route`. Wildcards must
@@ -24,7 +29,8 @@ impl Config {
             };
             let mut keys = (0..).map(|attempt| key_for_reads(listen, attempt));
             let reads = Service {
-                name: service.name.for_reads(),
+                name: name_for_reads(service),
+                kind: ServiceKind::Reads,
                 listen: keys.find(|&key| taken.insert(key)).unwrap_or(listen),
                 is_wildcard: false,
                 route,
@@ -44,16 +50,23 @@ impl Config {
         self
     }
 
+    /// Returns the entry with the targets for the reads of `listener`, or `None` if they use those of `listener`.
+    pub fn reads_of(&self, listener: &Service) -> Option<&Service> {
+        // Most services have no `reads`, and the lookup allocates a name.
+        listener.separate_reads()?;
+        self.services.get(&name_for_reads(listener))
+    }
+
     /// Returns the services that accept connections: all except those of [`Self::expand_reads`].
     pub fn listening_services(&self) -> impl Iterator<Item = &Service> + Clone {
-        self.services.values().filter(|it| !it.name.is_for_reads())
+        self.services.values().filter(|it| !it.is_for_reads())
     }
 
     /// Gives the pause of a write service to the HTTP writes of its pool. Otherwise, they would go on
     /// during a switchover.
     fn hold_http_writes(&mut self) {
         let writes = |it: &Service| {
-            matches!(it.route, Route::Leader | Route::LeaderFirst) && !it.name.is_for_reads()
+            matches!(it.route, Route::Leader | Route::LeaderFirst) && !it.is_for_reads()
         };
         let paused = self.services.values().filter(|it| writes(it));
         let paused = paused.filter_map(|it| {
@@ -69,6 +82,22 @@ impl Config {
             }
         }
     }
+}
+
+impl ServiceLabel {
+    /// Returns the label for an entry that the configuration no longer has. The tables only store its `key`.
+    pub fn of_removed(key: SocketAddr) -> Self {
+        let is_for_reads = key.ip().is_multicast();
+        let name = match is_for_reads {
+            true => format!(":{}", key.port()).into(),
+            false => key.to_string().into(),
+        };
+        Self { name, is_for_reads }
+    }
+}
+
+fn name_for_reads(listener: &Service) -> ServiceName {
+    format!("{}@reads", listener.name.without_address()).into()
 }
 
 /// The key depends on `listen` alone, so it stays the same in reloads and restarts.
@@ -120,7 +149,7 @@ mod tests {
         let config = config
             .expand_wildcards(&["10.0.0.9".parse().unwrap()])
             .expand_reads();
-        let reads = Vec::from_iter(config.services.values().filter(|it| it.name.is_for_reads()));
+        let reads = Vec::from_iter(config.services.values().filter(|it| it.is_for_reads()));
         let names = Vec::from_iter(reads.iter().map(|it| it.name.as_str()));
         assert_eq!(names, ["a@reads", "all@reads", "b@reads"]);
         assert_eq!(
@@ -131,6 +160,14 @@ mod tests {
             assert!(service.listen.ip().is_multicast() && service.vip().is_none());
             assert_eq!(service.on_change, ConnectionAction::MoveIdle);
         }
+        let label = |name: &str| ServiceLabel {
+            name: name.into(),
+            is_for_reads: true,
+        };
+        let reads = config.reads_of(&config.services["all@127.0.0.1"]).unwrap();
+        assert_eq!(reads.label(), label("all"));
+        assert_eq!(ServiceLabel::of_removed(reads.listen), label(":80"));
+        assert_eq!(config.reads_of(&config.services["same"]), None);
         assert_eq!(config.configured_services().count(), 4);
         assert_eq!(
             Vec::from_iter(config.wildcard_sockets()),

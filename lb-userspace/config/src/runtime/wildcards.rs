@@ -8,7 +8,7 @@ use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 
 use crate::base::name::ServiceName;
-use crate::model::{Config, LocalClients, Service};
+use crate::model::{Config, LocalClients, Service, ServiceKind};
 
 /// Maximum number of addresses of each family. A node of Kubernetes can have thousands.
 const WILDCARD_ADDRESSES_MAX: usize = lb_common::tables::siblings::SIBLINGS_MAX as usize - 1;
@@ -43,7 +43,7 @@ pub const fn wildcard_of(listen: SocketAddr) -> SocketAddr {
 impl Config {
     /// Returns the services without the further listeners of wildcards.
     pub fn configured_services(&self) -> impl Iterator<Item = &Service> + Clone {
-        self.services.values().filter(|it| !it.name.has_address())
+        self.services.values().filter(|it| it.is_configured())
     }
 
     /// Returns the services whose names start with `name`. These include all its listeners.
@@ -163,9 +163,11 @@ impl Config {
             let addresses = addresses.into_iter();
             let listeners = addresses.map(|ip| SocketAddr::new(ip, service.listen.port()));
             for (index, listen) in listeners.filter(|it| !taken.contains(it)).enumerate() {
-                let name = match index {
-                    0 => name.clone(),
-                    _ if free.reserve(self.count_servers(&service)) => name.at_address(listen.ip()),
+                let (name, kind) = match index {
+                    0 => (name.clone(), ServiceKind::Configured),
+                    _ if free.reserve(self.count_servers(&service)) => {
+                        (name.at_address(listen.ip()), ServiceKind::FurtherListener)
+                    }
                     _ => {
                         self.omits_addresses = true;
                         break;
@@ -173,6 +175,7 @@ impl Config {
                 };
                 let listener = Service {
                     name: name.clone(),
+                    kind,
                     listen,
                     is_wildcard: true,
                     ..service.clone()

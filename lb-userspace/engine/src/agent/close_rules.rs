@@ -73,7 +73,7 @@ impl Agent {
     fn notice_of_move(&self, id: TargetId) -> Option<Notice> {
         let (service, pool, member, candidate) = self.server_of_target(id)?;
         // Reads have no sessions to move.
-        (!service.name.is_for_reads()).then(|| Notice::Move {
+        (!service.is_for_reads()).then(|| Notice::Move {
             service: service.name.without_address(),
             pool: pool.name.clone(),
             server: member.server.name.clone(),

@@ -38,7 +38,7 @@ impl<'a> Explainer<'a> {
         let fates = agent.draining.fates().filter_map(|(id, fate)| {
             let target = agent.installed.targets.get(&id)?;
             let service = services.iter().find(|it| it.listen == target.listen)?;
-            let name = match service.name.is_for_reads() {
+            let name = match service.is_for_reads() {
                 true => service.name.clone(),
                 false => service.name.without_address(),
             };
@@ -47,7 +47,7 @@ impl<'a> Explainer<'a> {
         let fates = fates.collect();
         let services = services
             .iter()
-            .filter(|service| !service.name.has_address() || service.name.is_for_reads());
+            .filter(|service| service.is_configured() || service.is_for_reads());
         let services = services.map(|&service| {
             let targets = agent
                 .services
@@ -255,8 +255,8 @@ fn explain_service(
     (member, candidate): (&Member, &RouteCandidate),
 ) -> String {
     let what = match service.mode {
-        _ if service.name.is_for_reads() => "reads",
-        _ if agent.reads_of(service).is_some() => "writes",
+        _ if service.is_for_reads() => "reads",
+        _ if agent.config.reads_of(service).is_some() => "writes",
         Mode::Http => "requests",
         _ => "connections",
     };

@@ -60,7 +60,7 @@ impl Agent {
     /// Returns this balancer's choice for each service that has one, for the other balancers.
     pub fn first_choices(&self) -> BTreeMap<ServiceName, FirstChoice> {
         let services = self.config.services.values();
-        let services = services.filter(|service| is_agreed(service) && !service.name.has_address());
+        let services = services.filter(|service| is_agreed(service) && service.is_configured());
         let choices = services.filter_map(|service| {
             let candidates = self.candidates(service, self.pools.get(&service.pool)?);
             let down = candidates.iter().filter(|candidate| is_down(candidate));
@@ -130,7 +130,7 @@ impl Agent {
             (&it.pool, it.route, it.algorithm) == (&service.pool, service.route, service.algorithm)
         });
         let first = services.get(&service.name.without_address());
-        let first = first.filter(|_| !service.name.is_for_reads());
+        let first = first.filter(|_| !service.is_for_reads());
         first.into_iter().chain([service]).chain(equal).find_map(of)
     }
 
@@ -139,7 +139,7 @@ impl Agent {
             .first_servers
             .peers
             .get(&service.name.without_address());
-        choices.filter(|_| is_agreed(service) && !service.name.is_for_reads())
+        choices.filter(|_| is_agreed(service) && !service.is_for_reads())
     }
 
     /// Returns the server for new connections.

@@ -7,7 +7,6 @@ use lb_api::{DrainingTarget, ServerState};
 use lb_common::tables::target::TargetId;
 
 use crate::agent::Agent;
-use crate::agent::status::is_for_reads;
 
 /// The state of a reset that may have left sockets of local clients open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,9 +41,10 @@ impl Agent {
             let target = self.installed.targets.get(&id)?;
             let service = self.service_of_target(target).map(|(service, _)| service);
             let server = self.target_names(id).map(|(_, server)| server.clone());
+            let label = self.label_at(target.listen);
             Some(DrainingTarget {
-                service: self.shown_name(target.listen),
-                is_for_reads: is_for_reads(target.listen),
+                service: label.name,
+                is_for_reads: label.is_for_reads,
                 pool: service.map(|service| service.pool.clone()),
                 server: server.unwrap_or_else(|| target.server.to_string().into()),
                 reset_failed: progress == ResetProgress::Failed,

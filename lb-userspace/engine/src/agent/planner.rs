@@ -172,7 +172,11 @@ impl Planner {
             .extend(private_rules.map(|rule| (rule, Access::Allow)));
         let without_room = change.without_room.iter();
         for &(listen, server) in without_room.filter(|entry| !self.without_room.contains(entry)) {
-            if let Some(service) = services.name_at(&listen).cloned() {
+            if let Some(service) = services
+                .name_at(&listen)
+                .and_then(|it| config.services.get(it))
+            {
+                let service = service.label();
                 actions.push(Action::Notice(Notice::TablesFull { service, server }));
             }
         }

@@ -136,16 +136,16 @@ impl Services {
             let previous = known.map_or(ServiceState::NoTarget, |(previous, _)| previous);
             // The further listeners of a wildcard change together with the first one, and so do reads in
             // a pause.
-            let is_own_change = match service.name.is_for_reads() {
+            let is_own_change = match service.is_for_reads() {
                 true => {
                     state == ServiceState::NoTarget
                         || (previous, state) == (ServiceState::NoTarget, ServiceState::Serving)
                 }
-                false => !service.name.has_address(),
+                false => service.is_configured(),
             };
             (state != previous && is_own_change).then(|| {
                 Action::Notice(Notice::Service {
-                    service: service.name.clone(),
+                    service: service.label(),
                     state,
                     after_pause: previous == ServiceState::Paused,
                 })

@@ -14,12 +14,7 @@ impl Agent {
         let (mut wildcards, mut lists) = (BTreeMap::new(), BTreeMap::<_, Vec<u32>>::new());
         let mut groups = self.config.wildcard_listeners();
         // The reads of a service in the mode `http` share the limits of servers with its writes.
-        for reads in self
-            .config
-            .services
-            .values()
-            .filter(|it| it.name.is_for_reads())
-        {
+        for reads in self.config.services.values().filter(|it| it.is_for_reads()) {
             let Some(service) = self.config.services.get(&reads.name.without_address()) else {
                 continue;
             };

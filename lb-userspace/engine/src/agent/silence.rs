@@ -126,11 +126,8 @@ impl Agent {
                 .installed
                 .targets_of(ids)
                 .map(|(_, target)| target.server.ip());
-            let name = self
-                .services
-                .name_at(listen)
-                .filter(|it| !it.is_for_reads())?;
-            Some((name.clone(), hosts.collect()))
+            let service = self.service_at(listen).filter(|it| !it.is_for_reads())?;
+            Some((service.name.clone(), hosts.collect()))
         });
         silent.collect()
     }

@@ -9,7 +9,7 @@ use lb_api::{
     Role, ServerState, ServerStatus, ServiceState, ServiceStatus, Status, TargetStatus,
 };
 use lb_common::tables::target::TargetId;
-use lb_config::{Host, HostServers, PoolName, Route, Service, ServiceName};
+use lb_config::{Host, HostServers, PoolName, Route, Service, ServiceLabel};
 
 use crate::agent::Agent;
 use crate::agent::explain::Explainer;
@@ -108,11 +108,12 @@ impl Agent {
                 .map(|(_, pool)| pool.name.clone());
             let record = self.services.records().get(&target.service);
             let server = self.target_names(id).map(|(_, server)| server.clone());
+            let label = self.label_at(target.listen);
             Some(DrainingStatus {
                 id: id.0,
                 // The address of a service is unknown if it was removed before the agent started.
-                service: record.map_or_else(|| "-".into(), |it| self.shown_name(it.listen)),
-                is_for_reads: is_for_reads(target.listen),
+                service: record.map_or_else(|| "-".into(), |_| label.name),
+                is_for_reads: label.is_for_reads,
                 server: server.unwrap_or_else(|| target.server.to_string().into()),
                 pool,
                 address: target.server,
@@ -126,23 +127,20 @@ impl Agent {
 
     /// Returns the name that operators know for the service at `listen`. A removed service is shown by its
     /// address.
-    pub(super) fn shown_name(&self, listen: SocketAddr) -> ServiceName {
-        match (self.services.name_at(&listen), is_for_reads(listen)) {
-            (Some(name), true) => name.without_address(),
-            (Some(name), false) => name.clone(),
-            (None, true) => format!(":{}", listen.port()).into(),
-            (None, false) => listen.to_string().into(),
-        }
+    pub(super) fn label_at(&self, listen: SocketAddr) -> ServiceLabel {
+        let service = self.service_at(&listen);
+        service.map_or_else(|| ServiceLabel::of_removed(listen), Service::label)
     }
 
     fn fates(&self) -> Vec<FateStatus> {
         let fates = self.draining.fates().filter_map(|(id, (row, fate))| {
             let target = self.installed.targets.get(&id)?;
             let server = self.target_names(id).map(|(_, server)| server.clone());
+            let label = self.label_at(target.listen);
             Some(FateStatus {
                 id: id.0,
-                service: self.shown_name(target.listen),
-                is_for_reads: is_for_reads(target.listen),
+                service: label.name,
+                is_for_reads: label.is_for_reads,
                 server: server.unwrap_or_else(|| target.server.to_string().into()),
                 connections: self.draining.connections(id),
                 row: row as u32,
@@ -157,12 +155,17 @@ impl Agent {
     fn moving(&self) -> Vec<MovingStatus> {
         let ids = self.draining.ending().filter(|(_, at)| at.is_none());
         let moving = ids.filter_map(|(id, _)| {
+            let (service, server) = self.target_names(id)?;
             // Each read ends by itself.
-            let (service, server) = self.target_names(id).filter(|(it, _)| !it.is_for_reads())?;
+            let service = self
+                .config
+                .services
+                .get(service)
+                .filter(|it| !it.is_for_reads())?;
             Some(MovingStatus {
                 id: id.0,
-                service: service.clone(),
-                pool: self.config.services.get(service)?.pool.clone(),
+                service: service.name.clone(),
+                pool: service.pool.clone(),
                 server: server.clone(),
                 connections: self.draining.connections(id),
                 sessions: self.unasked_sessions(id),
@@ -224,7 +227,7 @@ impl Agent {
                 .map(|pause| milliseconds(pause.until.saturating_duration_since(now))),
             paused_with: None,
             targets: self.serving_targets(service),
-            reads: self.reads_of(service).map(|reads| ReadsStatus {
+            reads: self.config.reads_of(service).map(|reads| ReadsStatus {
                 route: reads.route,
                 state: self.services.state(reads),
                 targets: self.serving_targets(reads),
@@ -239,13 +242,6 @@ impl Agent {
             max_connections: service.max_connections,
             since_ms: since_ms(service),
         }
-    }
-
-    /// Returns the service that has the targets for the reads of `service`, unless that is `service` itself.
-    pub fn reads_of(&self, service: &Service) -> Option<&Service> {
-        // Most services have no `reads`, and the lookup allocates a name.
-        service.reads?;
-        self.config.services.get(&service.name.for_reads())
     }
 
     /// Returns the state of the cluster's member list, if the pool uses it.
@@ -384,11 +380,6 @@ impl Agent {
             servers: servers.collect(),
         }
     }
-}
-
-/// Returns true for the address under which the tables have the targets for reads, also of a removed service.
-pub(super) const fn is_for_reads(listen: SocketAddr) -> bool {
-    listen.ip().is_multicast()
 }
 
 fn server_status(member: &Member, now: Instant) -> ServerStatus {

@@ -122,7 +122,8 @@ impl Balancer {
                 after_pause: true,
                 ..
             }) = &action
-                && self.layers.pauses.delete(service)
+                && !service.is_for_reads
+                && self.layers.pauses.delete(&service.name)
             {
                 self.actions.extend(self.layers.save(StateFile::Pauses));
             }

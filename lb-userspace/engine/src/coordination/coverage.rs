@@ -92,7 +92,7 @@ pub(super) fn serves_more(peer: &Outlook, lacking: &BTreeSet<ServiceName>, agent
         .config()
         .services
         .values()
-        .filter(|service| !service.name.has_address())
+        .filter(|service| service.is_configured())
     {
         let name = &service.name;
         let serves = peer.digests.contains_key(&format!("service.{name}"))

@@ -7,7 +7,8 @@ use lb_common::tables::target::Hop;
 use lb_config::{
     Algorithm, Check, CheckKind, Config, ConnectionAction, Discover, Hook, Limits, ListRequest,
     LocalClients, LocalPath, Mode, OnIdle, OnStop, Pool, QueueWhen, RejectAction, RoleCheck,
-    RoleRequest, Route, Server, Service, Snat, SourceLimits, Template, Timeouts, Vips, Web,
+    RoleRequest, Route, Server, Service, ServiceKind, Snat, SourceLimits, Template, Timeouts, Vips,
+    Web,
 };
 
 use crate::{CheckReport, Event, NextHop, Outcome, Role, RoleReport, WatchReport};
@@ -80,6 +81,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
     Service {
         name: name.into(),
         listen: vip(port),
+        kind: ServiceKind::Configured,
         is_wildcard: false,
         replica: None,
         server_port: None,

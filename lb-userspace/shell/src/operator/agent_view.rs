@@ -252,7 +252,7 @@ impl AgentView {
 
     /// Completes the services in the mode `http`.
     fn add_requests(&self, status: &mut Status, queues: &BTreeMap<SocketAddr, QueueStatus>) {
-        let (paths, services) = (&self.resources.paths, &self.agent.config().services);
+        let (paths, config) = (&self.resources.paths, self.agent.config());
         let requests = paths.proxy.http().counts();
         for service in status
             .services
@@ -266,9 +266,8 @@ impl AgentView {
             service.requests = requests.get(name).copied();
             service.paused_with = self.held_writes.get(&name.without_address()).cloned();
             // As for writes, the first listener of a wildcard has the counts of the queue.
-            let reads = services
-                .get(&name.for_reads())
-                .filter(|_| !name.has_address());
+            let first = config.services.get(name).filter(|it| it.is_configured());
+            let reads = first.and_then(|it| config.reads_of(it));
             if let Some(&queue) = reads.and_then(|reads| queues.get(&reads.listen)) {
                 service.queue.get_or_insert_default().merge(queue);
             }
@@ -407,11 +406,9 @@ impl AgentView {
             let counters = counts.target(id);
             let incoming = counts.traffic(id, Direction::Forward);
             let outgoing = counts.traffic(id, Direction::Reply);
+            let entry = services.get(service);
             TargetStats {
-                service: match service.is_for_reads() {
-                    true => service.without_address(),
-                    false => service.clone(),
-                },
+                service: entry.map_or_else(|| service.clone(), |it| it.label().name),
                 server: server.clone(),
                 id: id.0,
                 open: open(id) + former_open.get(&(service, server)).unwrap_or(&0),
@@ -423,7 +420,7 @@ impl AgentView {
                 refused: counters.refused,
                 cut_off: counters.cut_off,
                 resets: counts.resets(id),
-                requests: (services.get(service).filter(|it| it.mode == Mode::Http))
+                requests: (entry.filter(|it| it.mode == Mode::Http))
                     .map(|_| requests.get(&id).copied().unwrap_or_default()),
                 load: load.unwrap_or_default(),
             }
@@ -557,7 +554,7 @@ impl AgentView {
                     .services
                     .get(&service.listen)
                     .ok_or_else(unknown)?;
-                match self.agent.reads_of(service) {
+                match self.agent.config().reads_of(service) {
                     None => (Some(entry.id), None),
                     // Reads have another service ID.
                     Some(reads) => {

@@ -284,7 +284,7 @@ fn notice_event(notice: &Notice) -> AgentEvent {
         Notice::UnusedFollowers { pool, .. } => (EventKind::Service, Some(pool), None, None),
         Notice::HostAddresses { .. } => (EventKind::Members, None, None, None),
         Notice::Service { service, .. } | Notice::WaitEnded { service, .. } => {
-            (EventKind::Service, None, None, Some(service))
+            (EventKind::Service, None, None, Some(&service.name))
         }
         Notice::Move {
             service,
@@ -292,15 +292,12 @@ fn notice_event(notice: &Notice) -> AgentEvent {
             server,
             ..
         } => (EventKind::Service, Some(pool), Some(server), Some(service)),
-        Notice::TablesFull { service, .. } => (EventKind::Problem, None, None, Some(service)),
+        Notice::TablesFull { service, .. } => (EventKind::Problem, None, None, Some(&service.name)),
     };
     AgentEvent {
         pool: pool.cloned(),
         server: server.cloned(),
-        service: service.map(|name| match name.is_for_reads() {
-            true => name.without_address(),
-            false => name.clone(),
-        }),
+        service: service.cloned(),
         bad: notice.needs_attention(),
         ..AgentEvent::new(kind, notice.to_string())
     }

@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use lb_config::{Config, Route, Service, ServiceName, wildcard_of};
+use lb_config::{Config, Route, Service, ServiceLabel, wildcard_of};
 use lb_engine::Notice;
 use lb_engine::queue::{
     Admitter, Attempt, Connection, QueueLimits, Queues, ROUND, Stage, TimestampChange, Wait,
@@ -39,7 +39,7 @@ pub struct ConnectionQueue {
 /// The part of the configuration that the thread needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct QueueSettings {
-    names: BTreeMap<SocketAddr, ServiceName>,
+    names: BTreeMap<SocketAddr, ServiceLabel>,
     limits: BTreeMap<SocketAddr, QueueLimits>,
     wildcards: BTreeMap<SocketAddr, Vec<SocketAddr>>,
     needs: ProgramNeeds,
@@ -72,7 +72,7 @@ impl QueueSettings {
         let names = config.services.values();
         Self {
             names: names
-                .map(|service| (service.listen, service.name.clone()))
+                .map(|service| (service.listen, service.label()))
                 .collect(),
             limits: limits.collect(),
             wildcards: config.wildcard_listeners(),

@@ -167,7 +167,7 @@ fn the_first_and_the_last_target_of_a_service_are_reported_once() {
     let notices = |actions: &[Action]| -> Vec<(String, ServiceState)> {
         let notices = actions.iter().filter_map(|action| match action {
             Action::Notice(Notice::Service { service, state, .. }) => {
-                Some((service.to_string(), *state))
+                Some((service.name.to_string(), *state))
             }
             _ => None,
         });
