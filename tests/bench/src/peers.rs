@@ -6,7 +6,7 @@
 //! - **nftables**: one rule for each direction, and connection tracking with the kernel's default
 //!   settings.
 //! - **HAProxy**: mode tcp, splicing, and enough connections. No logs or statistics.
-//! - **nginx stream**: a long backlog, and no logs.
+//! - **nginx**: a long backlog, and no logs. For HTTP, it keeps its connections, and buffers no body.
 //!
 //! All proxies, including that of `lb`, get a larger range of source ports, as the manuals of
 //! HAProxy and nginx recommend.
@@ -77,6 +77,8 @@ pub enum Way {
     HaproxyHttpControl,
     /// That baseline with splicing.
     HaproxyHttpSplice,
+    /// nginx as a proxy for HTTP, which reuses its connections to the server.
+    NginxHttp,
     /// `lb` with `mode = "http"`, for gRPC.
     LbGrpc,
     /// The baseline for gRPC: HAProxy with mode http and `proto h2`.
@@ -109,10 +111,11 @@ impl Way {
     ];
 
     /// The ways for HTTP/1, with the baseline first.
-    pub const HTTP: [Self; 4] = [
+    pub const HTTP: [Self; 5] = [
         Self::HaproxyHttp,
         Self::HaproxyHttpControl,
         Self::HaproxyHttpSplice,
+        Self::NginxHttp,
         Self::LbHttp,
     ];
 
@@ -160,6 +163,7 @@ impl Way {
             Self::HaproxyHttp => "HAProxy HTTP",
             Self::HaproxyHttpControl => "HAProxy HTTP, control",
             Self::HaproxyHttpSplice => "HAProxy HTTP, splicing",
+            Self::NginxHttp => "nginx HTTP",
             Self::LbGrpc => "lb gRPC",
             Self::HaproxyGrpc => "HAProxy gRPC",
             Self::HaproxyGrpcControl => "HAProxy gRPC, control",
@@ -263,6 +267,7 @@ impl Way {
                 Running::Thread(Server::start(lab.balancer(), Protocol::GrpcRelay)?)
             }
             Self::NginxStream => nginx_stream(lab)?,
+            Self::NginxHttp => nginx_http(lab)?,
         })
     }
 }
@@ -419,21 +424,55 @@ listen bench
     Ok(Running::Proxy(lab.balancer().spawn(command, &log)?))
 }
 
-/// Starts nginx as a single process, without workers. nginx clears the environment of its workers,
-/// so the cleanup of a killed lab could not recognize them by their environment.
 fn nginx_stream(lab: &Lab) -> Result<Running> {
     let (node, vip) = (address::node(1), address::VIP);
+    let module = "load_module /usr/lib/nginx/modules/ngx_stream_module.so;";
+    let server = format!("listen {vip}:{PORT} backlog=4096; proxy_pass {node}:{PORT};");
+    nginx(lab, module, &format!("stream {{ server {{ {server} }} }}"))
+}
+
+/// By default, nginx would close a connection after 1000 requests, write large bodies to files, and
+/// copy them in steps of 4 or 16 KiB.
+fn nginx_http(lab: &Lab) -> Result<Running> {
+    let (node, vip) = (address::node(1), address::VIP);
+    let http = format!(
+        "http {{
+  access_log off;
+  keepalive_requests 1000000000;
+  client_max_body_size 0;
+  client_body_buffer_size 64k;
+  upstream bench {{ server {node}:{PORT}; keepalive 2000; keepalive_requests 1000000000; }}
+  server {{
+    listen {vip}:{PORT} backlog=4096;
+    location / {{
+      proxy_pass http://bench;
+      proxy_http_version 1.1;
+      proxy_set_header Connection \"\";
+      proxy_request_buffering off;
+      proxy_buffering off;
+      proxy_buffer_size 64k;
+      proxy_buffers 4 64k;
+    }}
+  }}
+}}"
+    );
+    nginx(lab, "", &http)
+}
+
+/// Starts nginx as a single process, without workers. nginx clears the environment of its workers,
+/// so the cleanup of a killed lab could not recognize them by their environment.
+fn nginx(lab: &Lab, modules: &str, block: &str) -> Result<Running> {
     prepare_host_of_proxy(lab)?;
     let run = lab.run_directory();
     let text = format!(
-        "load_module /usr/lib/nginx/modules/ngx_stream_module.so;
+        "{modules}
 daemon off;
 master_process off;
 pid {run}/nginx.pid;
 error_log {run}/nginx.err crit;
 worker_rlimit_nofile 20000;
 events {{ worker_connections 8192; }}
-stream {{ server {{ listen {vip}:{PORT} backlog=4096; proxy_pass {node}:{PORT}; }} }}
+{block}
 ",
         run = run.display(),
     );

@@ -293,11 +293,16 @@ fn bench_failover_counts_the_failed_calls_of_grpc_clients() {
     assert!(count(Restart, "ended watches") > 0.0);
 }
 
-/// Checks that `lb` and the control have these rows and the rates, with ratios to `baseline`.
-fn check_comparison(bench: &str, rows: &[Row], [lb, baseline]: [&str; 2], own: &[(&str, &str)]) {
+/// Checks that `own_path` and the control have these rows and the rates, with ratios to `baseline`.
+fn check_comparison(
+    bench: &str,
+    rows: &[Row],
+    [own_path, baseline]: [&str; 2],
+    own: &[(&str, &str)],
+) {
     let row_keys = check_rows(bench, rows, |row| row.name == "errors");
     let rates = [("download", "Gbit/s"), ("upload", "Gbit/s")];
-    for path in [lb, &format!("{baseline}, control")] {
+    for path in [own_path, &format!("{baseline}, control")] {
         for &(name, unit) in own.iter().chain(&rates) {
             assert!(
                 row_keys.contains(&row_key(name, path, unit)),
@@ -315,9 +320,9 @@ fn check_comparison(bench: &str, rows: &[Row], [lb, baseline]: [&str; 2], own: &
 }
 
 #[test]
-fn bench_e2e_compares_the_mode_http_with_haproxy() {
+fn bench_e2e_compares_the_mode_http_with_haproxy_and_nginx() {
     privileged!();
-    if !has_requirements(&["haproxy"]) {
+    if !has_requirements(&["haproxy", "nginx"]) {
         return;
     }
     let rows = e2e::http::run(Effort::Smoke, &[]).expect("the benchmark runs");
@@ -327,7 +332,9 @@ fn bench_e2e_compares_the_mode_http_with_haproxy() {
         ("CPU, 1000 connections", "us"),
         ("short connections", "1/s"),
     ];
-    check_comparison(e2e::http::NAME, &rows, ["lb http", "HAProxy HTTP"], &names);
+    for path in ["lb http", "nginx HTTP"] {
+        check_comparison(e2e::http::NAME, &rows, [path, "HAProxy HTTP"], &names);
+    }
 }
 
 #[test]

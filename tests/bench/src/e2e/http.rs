@@ -1,4 +1,4 @@
-//! `e2e --http`: the speed of the mode `http`, beside HAProxy in the same mode.
+//! `e2e --http`: the speed of the mode `http`, beside HAProxy in the same mode, and nginx.
 
 use std::io;
 use std::net::SocketAddrV4;
