@@ -20,6 +20,7 @@ mod forward;
 mod grpc;
 mod headers;
 mod http2;
+pub mod message;
 mod record;
 mod repeat;
 mod session;

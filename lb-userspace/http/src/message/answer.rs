@@ -1,0 +1,305 @@
+//! The head of an answer in HTTP/1.
+
+use std::mem::MaybeUninit;
+
+use http::{Method, StatusCode};
+use httparse::{Header, ParserConfig};
+
+use super::fields::{FIELDS_MAX, Name, Options, add_length, tokens, write_field};
+use super::{ANSWER_HEAD_MAX, Body, Invalid, RequestHead, Summary, count_empty_lines, head_length};
+
+/// A head that a server has sent.
+#[derive(Debug)]
+pub struct AnswerHead {
+    /// The status.
+    pub status: StatusCode,
+    pub(crate) summary: Summary,
+    /// The lines for the client, without those that [`Self::finish`] adds.
+    lines: Vec<u8>,
+    /// The body that follows.
+    pub body: Body,
+    /// True if the client's connection must end after this answer.
+    pub closes_client: bool,
+    /// True if the server's connection must carry no further request.
+    pub closes_server: bool,
+    is_for_http10: bool,
+}
+
+/// What the fields of an answer say.
+#[derive(Default)]
+struct Facts<'a> {
+    options: Options<'a>,
+    length: Option<u64>,
+    codings: Vec<&'a [u8]>,
+}
+
+impl AnswerHead {
+    /// Returns the head at the start of `input` and its length there, or `None` if it is incomplete.
+    ///
+    /// # Errors
+    /// It is no valid answer to this `request`, and the server's connection must end.
+    pub fn parse(input: &[u8], request: &RequestHead) -> Result<Option<(Self, usize)>, Invalid> {
+        let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+        let mut parsed = httparse::Response::new(&mut []);
+        let status = ParserConfig::default()
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .parse_response_with_uninit_headers(&mut parsed, input, &mut fields)?;
+        let (Some(length), Some(code)) = (
+            head_length(status, input.len(), ANSWER_HEAD_MAX)?,
+            parsed.code,
+        ) else {
+            return Ok(None);
+        };
+        let status = StatusCode::from_u16(code).or(Err(Invalid::Malformed))?;
+        let (facts, is_http10) = (Facts::of(parsed.headers)?, parsed.version == Some(0));
+        let has_codings = !facts.codings.is_empty();
+        let chunked = facts
+            .codings
+            .iter()
+            .position(|it| it.eq_ignore_ascii_case(b"chunked"));
+        let is_switch = status == StatusCode::SWITCHING_PROTOCOLS;
+        if has_codings && is_http10
+            || chunked.is_some_and(|index| index + 1 < facts.codings.len())
+            || request.is_http10 && facts.codings.len() > chunked.iter().len()
+            || is_switch && !request.is_upgrade
+        {
+            return Err(Invalid::Malformed);
+        }
+        let is_empty = status.is_informational() || status == StatusCode::NO_CONTENT;
+        let has_body =
+            !is_empty && status != StatusCode::NOT_MODIFIED && request.method != Method::HEAD;
+        let has_length = !has_body || facts.length.is_some() && !has_codings;
+        let ends_with_connection = !has_length && chunked.is_none();
+        let has_two_framings = has_codings && facts.length.is_some();
+
+        // There is room for the fields of `lb`, and for the part of the body that has arrived.
+        let mut lines = Vec::with_capacity(input.len() + 64);
+        lines.extend_from_slice(if request.is_http10 {
+            b"HTTP/1.0 "
+        } else {
+            b"HTTP/1.1 "
+        });
+        lines.extend_from_slice(status.as_str().as_bytes());
+        lines.push(b' ');
+        lines.extend_from_slice(reason(input));
+        lines.extend_from_slice(b"\r\n");
+        let mut needs_length = !has_codings && (!is_empty || facts.length == Some(0));
+        let keeps_upgrade = is_switch || status == StatusCode::UPGRADE_REQUIRED;
+        for field in &*parsed.headers {
+            match Name::of(field) {
+                Name::ContentLength if std::mem::take(&mut needs_length) => {
+                    write_field(
+                        &mut lines,
+                        field.name,
+                        tokens(field.value).next().unwrap_or_default(),
+                    );
+                }
+                Name::ContentLength => {}
+                Name::TransferEncoding if is_empty || request.is_http10 => {}
+                Name::Upgrade if keeps_upgrade => write_unfolded(&mut lines, field),
+                // After a switch, the two ends share one connection.
+                name if !is_switch && facts.options.removes(name, field) => {}
+                _ => write_unfolded(&mut lines, field),
+            }
+        }
+        if keeps_upgrade && !is_switch {
+            write_field(&mut lines, "connection", b"Upgrade");
+        }
+        // Most clients would not notice if an answer that ends with its connection were cut.
+        if ends_with_connection && !request.is_http10 {
+            write_field(&mut lines, "transfer-encoding", b"chunked");
+        }
+        let value_of = |name: &str| {
+            let mut fields = parsed.headers.iter();
+            fields
+                .find(|it| it.name.eq_ignore_ascii_case(name))
+                .map(|it| it.value)
+        };
+        let head = Self {
+            status,
+            summary: Summary::new(status, value_of),
+            lines,
+            body: match (has_length, ends_with_connection) {
+                (true, _) => Body::with_length(facts.length.filter(|_| has_body).unwrap_or(0)),
+                (false, true) => Body::until_close(!request.is_http10),
+                (false, false) => Body::chunks_of_answer(!request.is_http10),
+            },
+            closes_client: request.closes_client
+                || has_two_framings
+                || !has_length && request.is_http10,
+            closes_server: request.closes_server
+                || has_two_framings
+                || ends_with_connection
+                || facts.options.closes(is_http10),
+            is_for_http10: request.is_http10,
+        };
+        Ok(Some((head, length)))
+    }
+
+    /// Returns the head for the client, whose connection is to end if [`Self::closes_client`] is set.
+    pub fn finish(&mut self) -> Vec<u8> {
+        let mut bytes = std::mem::take(&mut self.lines);
+        if !self.status.is_informational() {
+            write_persistence(&mut bytes, self.closes_client, self.is_for_http10);
+        }
+        bytes.extend_from_slice(b"\r\n");
+        bytes
+    }
+
+    /// Returns the memory that the head takes.
+    pub(crate) const fn size(&self) -> usize {
+        self.lines.capacity()
+    }
+}
+
+impl<'a> Facts<'a> {
+    fn of(fields: &[Header<'a>]) -> Result<Self, Invalid> {
+        let mut facts = Self::default();
+        for field in fields {
+            match Name::of(field) {
+                // Some proxies join two equal lengths.
+                Name::ContentLength => {
+                    for digits in field.value.split(|&byte| byte == b',') {
+                        add_length(&mut facts.length, digits.trim_ascii())?;
+                    }
+                }
+                Name::TransferEncoding if tokens(field.value).next().is_none() => {
+                    return Err(Invalid::Malformed);
+                }
+                Name::TransferEncoding => facts.codings.extend(tokens(field.value)),
+                Name::Connection => facts.options.add(field.value),
+                _ => {}
+            }
+        }
+        Ok(facts)
+    }
+}
+
+/// Writes whether the connection goes on, unless that is the default of the client's version.
+pub(super) fn write_persistence(output: &mut Vec<u8>, closes: bool, is_http10: bool) {
+    match (closes, is_http10) {
+        (true, false) => write_field(output, "connection", b"close"),
+        (false, true) => write_field(output, "connection", b"keep-alive"),
+        (true, true) | (false, false) => {}
+    }
+}
+
+/// Returns the reason phrase of a valid head. httparse drops one that is not ASCII.
+fn reason(head: &[u8]) -> &[u8] {
+    let rest = &head[count_empty_lines(head) + "HTTP/1.1 200".len()..];
+    let rest = rest.strip_prefix(b" ").unwrap_or(rest);
+    rest.split(|byte| matches!(byte, b'\r' | b'\n'))
+        .next()
+        .unwrap_or_default()
+}
+
+/// Writes a field whose value may have several lines.
+fn write_unfolded(output: &mut Vec<u8>, field: &Header<'_>) {
+    if !field.value.contains(&b'\n') {
+        return write_field(output, field.name, field.value);
+    }
+    let lines = field
+        .value
+        .split(|&byte| byte == b'\n')
+        .map(<[u8]>::trim_ascii);
+    let lines = Vec::from_iter(lines.filter(|line| !line.is_empty()));
+    write_field(output, field.name, &lines.join(&b' '));
+}
+
+#[cfg(test)]
+mod tests {
+    use lb_config::ForwardedFor;
+
+    use super::*;
+
+    const GET: &str = "GET / HTTP/1.1";
+    const OLD_GET: &str = "GET / HTTP/1.0|connection: keep-alive";
+
+    /// Returns what the client gets if the server sends `answer` and closes. `|` ends a line.
+    fn forward(request: &str, answer: &str) -> Result<String, Invalid> {
+        let [request, answer] = [&format!("{request}||"), answer].map(|it| it.replace('|', "\r\n"));
+        let parsed = RequestHead::parse(request.as_bytes(), ForwardedFor::Off, [0; 4].into());
+        let (mut head, length) =
+            AnswerHead::parse(answer.as_bytes(), &parsed?.unwrap().0)?.unwrap();
+        let mut output = head.finish();
+        head.body.pass(&answer.as_bytes()[length..], &mut output)?;
+        head.body.pass_end(&mut output)?;
+        Ok(String::from_utf8(output).unwrap().replace("\r\n", "|"))
+    }
+
+    #[test]
+    fn these_answers_pass_unchanged() {
+        for (request, answer) in [
+            (
+                GET,
+                "HTTP/1.1 200 Très bien|X-MiXed: 1|Content-Length: 2||ok",
+            ),
+            (
+                GET,
+                "HTTP/1.1 200 OK|Transfer-Encoding: gzip, chunked||2|ok|0|X-Error: 1||",
+            ),
+            (GET, "HTTP/1.1 304 Not Modified|Content-Length: 9||"),
+            (GET, "HTTP/1.1 103 Early Hints|Link: </a>||"),
+            (
+                GET,
+                "HTTP/1.1 426 -|Upgrade: websocket|content-length: 0|connection: Upgrade||",
+            ),
+            ("HEAD / HTTP/1.1", "HTTP/1.1 200 OK|Content-Length: 9||"),
+        ] {
+            assert_eq!(forward(request, answer).as_deref(), Ok(answer));
+        }
+    }
+
+    #[test]
+    fn the_client_gets_one_framing_that_it_understands() {
+        for (request, sent, received) in [
+            (
+                GET,
+                "HTTP/1.0 200|a : b| c||ok",
+                "HTTP/1.1 200 |a: b c|transfer-encoding: chunked||2|ok|0||",
+            ),
+            (
+                GET,
+                "HTTP/1.1 200 -|content-length: 2, 2||ok!",
+                "HTTP/1.1 200 -|content-length: 2||ok",
+            ),
+            (
+                GET,
+                "HTTP/1.1 204 -|content-length: 2|upgrade: h2||",
+                "HTTP/1.1 204 -||",
+            ),
+            (
+                GET,
+                "HTTP/1.1 200 -|content-length: 9|transfer-encoding: chunked||02;a=b|ok|0||",
+                "HTTP/1.1 200 -|transfer-encoding: chunked|connection: close||2|ok|0||",
+            ),
+            (
+                OLD_GET,
+                "HTTP/1.1 200 -|transfer-encoding: chunked||2|ok|0|a: b||",
+                "HTTP/1.0 200 -||ok",
+            ),
+            (
+                OLD_GET,
+                "HTTP/1.1 200 -|content-length: 2||ok",
+                "HTTP/1.0 200 -|content-length: 2|connection: keep-alive||ok",
+            ),
+        ] {
+            assert_eq!(forward(request, sent).as_deref(), Ok(received));
+        }
+    }
+
+    #[test]
+    fn an_answer_with_two_readings_or_without_its_end_is_invalid() {
+        for answer in [
+            "HTTP/1.1 200 -|content-length: 2|content-length: 3||ok!",
+            "HTTP/1.1 200 -|transfer-encoding: chunked, gzip||",
+            "HTTP/1.0 200 -|transfer-encoding: chunked||0||",
+            "HTTP/1.1 101 -|upgrade: websocket||",
+            "HTTP/1.1 200 -|content-length: 3||ok",
+            "HTTP/1.1 200 -|transfer-encoding: chunked||2|ok|",
+        ] {
+            assert_eq!(forward(GET, answer), Err(Invalid::Malformed), "{answer}");
+        }
+    }
+}

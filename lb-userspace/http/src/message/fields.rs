@@ -1,0 +1,124 @@
+//! The fields of HTTP/1 that frame a message, or only concern one connection (RFC 9110, 7.6.1).
+
+use httparse::Header;
+
+use super::Invalid;
+
+/// The most fields of a head, or of trailers.
+pub(super) const FIELDS_MAX: usize = 100;
+
+/// What the name of a field means to `lb`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Name {
+    Host,
+    ContentLength,
+    TransferEncoding,
+    Te,
+    Connection,
+    Upgrade,
+    /// Any further field that only concerns one connection.
+    OtherHop,
+    Expect,
+    Authorization,
+    ForwardedFor,
+    Other,
+}
+
+impl Name {
+    pub(super) fn of(field: &Header<'_>) -> Self {
+        let is = |name: &str| field.name.eq_ignore_ascii_case(name);
+        match field.name.len() {
+            2 if is("te") => Self::Te,
+            4 if is("host") => Self::Host,
+            6 if is("expect") => Self::Expect,
+            7 if is("upgrade") => Self::Upgrade,
+            10 if is("connection") => Self::Connection,
+            10 if is("keep-alive") => Self::OtherHop,
+            13 if is("authorization") => Self::Authorization,
+            14 if is("content-length") => Self::ContentLength,
+            14 if is("http2-settings") => Self::OtherHop,
+            15 if is("x-forwarded-for") => Self::ForwardedFor,
+            16 if is("proxy-connection") => Self::OtherHop,
+            17 if is("transfer-encoding") => Self::TransferEncoding,
+            19 if is("proxy-authorization") => Self::Authorization,
+            _ => Self::Other,
+        }
+    }
+
+    pub(super) const fn is_hop(self) -> bool {
+        matches!(self, Self::Connection | Self::Upgrade | Self::OtherHop)
+    }
+
+    /// Returns true if the field frames its message, or names its recipient.
+    pub(super) const fn is_essential(self) -> bool {
+        matches!(
+            self,
+            Self::Host | Self::ContentLength | Self::TransferEncoding
+        )
+    }
+}
+
+/// The tokens of the fields `Connection`.
+#[derive(Default)]
+pub(super) struct Options<'a> {
+    close: bool,
+    keep_alive: bool,
+    pub(super) upgrade: bool,
+    /// The names of further fields that only concern this connection.
+    names: Vec<&'a [u8]>,
+}
+
+impl<'a> Options<'a> {
+    pub(super) fn add(&mut self, value: &'a [u8]) {
+        for token in tokens(value) {
+            if token.eq_ignore_ascii_case(b"keep-alive") {
+                self.keep_alive = true;
+            } else if token.eq_ignore_ascii_case(b"close") {
+                self.close = true;
+            } else if token.eq_ignore_ascii_case(b"upgrade") {
+                self.upgrade = true;
+            } else {
+                self.names.push(token);
+            }
+        }
+    }
+
+    /// Returns true if the connection ends after this message.
+    pub(super) const fn closes(&self, is_http10: bool) -> bool {
+        self.close || is_http10 && !self.keep_alive
+    }
+
+    /// Returns true if the field must not be forwarded. A sender can remove neither what frames its message,
+    /// nor what says that it accepts trailers.
+    pub(super) fn removes(&self, name: Name, field: &Header<'_>) -> bool {
+        let is_named = |token: &&[u8]| token.eq_ignore_ascii_case(field.name.as_bytes());
+        name.is_hop() || self.names.iter().any(is_named) && !name.is_essential() && name != Name::Te
+    }
+}
+
+/// Returns the elements of a list.
+pub(super) fn tokens(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let tokens = value.split(|&byte| byte == b',').map(<[u8]>::trim_ascii);
+    tokens.filter(|token| !token.is_empty())
+}
+
+/// Stores a value of `Content-Length`, which must be plain digits, and agree with an earlier one.
+pub(super) fn add_length(length: &mut Option<u64>, digits: &[u8]) -> Result<(), Invalid> {
+    let parsed = digits.iter().try_fold(0_u64, |sum, &byte| {
+        sum.checked_mul(10)?
+            .checked_add(char::from(byte).to_digit(10)?.into())
+    });
+    // Many programs store a length as a signed number.
+    let parsed = parsed.filter(|&it| !digits.is_empty() && i64::try_from(it).is_ok());
+    match parsed {
+        Some(parsed) if *length.get_or_insert(parsed) == parsed => Ok(()),
+        _ => Err(Invalid::Malformed),
+    }
+}
+
+pub(super) fn write_field(output: &mut Vec<u8>, name: &str, value: &[u8]) {
+    output.extend_from_slice(name.as_bytes());
+    output.extend_from_slice(b": ");
+    output.extend_from_slice(value);
+    output.extend_from_slice(b"\r\n");
+}
