@@ -30,7 +30,9 @@ pub struct AnswerHead {
 struct Facts<'a> {
     options: Options<'a>,
     length: Option<u64>,
-    codings: Vec<&'a [u8]>,
+    /// True if the last coding is `chunked`.
+    is_chunked: bool,
+    has_other_coding: bool,
 }
 
 impl AnswerHead {
@@ -53,15 +55,10 @@ impl AnswerHead {
         };
         let status = StatusCode::from_u16(code).or(Err(Invalid::Malformed))?;
         let (facts, is_http10) = (Facts::of(parsed.headers)?, parsed.version == Some(0));
-        let has_codings = !facts.codings.is_empty();
-        let chunked = facts
-            .codings
-            .iter()
-            .position(|it| it.eq_ignore_ascii_case(b"chunked"));
+        let has_codings = facts.is_chunked || facts.has_other_coding;
         let is_switch = status == StatusCode::SWITCHING_PROTOCOLS;
         if has_codings && is_http10
-            || chunked.is_some_and(|index| index + 1 < facts.codings.len())
-            || request.is_http10 && facts.codings.len() > chunked.iter().len()
+            || facts.has_other_coding && request.is_http10
             || is_switch && !request.is_upgrade
         {
             return Err(Invalid::Malformed);
@@ -70,7 +67,7 @@ impl AnswerHead {
         let has_body =
             !is_empty && status != StatusCode::NOT_MODIFIED && request.method != Method::HEAD;
         let has_length = !has_body || facts.length.is_some() && !has_codings;
-        let ends_with_connection = !has_length && chunked.is_none();
+        let ends_with_connection = !has_length && !facts.is_chunked;
         let has_two_framings = has_codings && facts.length.is_some();
 
         // There is room for the fields of `lb`, and for the part of the body that has arrived.
@@ -164,15 +161,27 @@ impl<'a> Facts<'a> {
                         add_length(&mut facts.length, digits.trim_ascii())?;
                     }
                 }
-                Name::TransferEncoding if tokens(field.value).next().is_none() => {
-                    return Err(Invalid::Malformed);
+                Name::TransferEncoding => {
+                    for coding in field.value.split(|&byte| byte == b',') {
+                        facts.add_coding(coding.trim_ascii())?;
+                    }
                 }
-                Name::TransferEncoding => facts.codings.extend(tokens(field.value)),
                 Name::Connection => facts.options.add(field.value),
                 _ => {}
             }
         }
         Ok(facts)
+    }
+
+    /// Accepts only a plain name, because clients differ in whether a list such as `chunked,` means chunks.
+    fn add_coding(&mut self, coding: &[u8]) -> Result<(), Invalid> {
+        let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._".contains(byte);
+        if self.is_chunked || coding.is_empty() || !coding.iter().all(is_plain) {
+            return Err(Invalid::Malformed);
+        }
+        self.is_chunked = coding.eq_ignore_ascii_case(b"chunked");
+        self.has_other_coding |= !self.is_chunked;
+        Ok(())
     }
 }
 
@@ -294,6 +303,11 @@ mod tests {
         for answer in [
             "HTTP/1.1 200 -|content-length: 2|content-length: 3||ok!",
             "HTTP/1.1 200 -|transfer-encoding: chunked, gzip||",
+            "HTTP/1.1 200 -|transfer-encoding: chunked|transfer-encoding: chunked||0||",
+            "HTTP/1.1 200 -|transfer-encoding: chunked,||0||",
+            "HTTP/1.1 200 -|transfer-encoding: é, chunked||0||",
+            "HTTP/1.1 200 -|transfer-encoding: chunked;a=b||0||",
+            "HTTP/1.1 200 -|transfer-encoding:||",
             "HTTP/1.0 200 -|transfer-encoding: chunked||0||",
             "HTTP/1.1 101 -|upgrade: websocket||",
             "HTTP/1.1 200 -|content-length: 3||ok",
