@@ -170,13 +170,24 @@ impl Body {
     }
 
     fn pass_trailers(&self, input: &[u8], output: &mut Vec<u8>) -> Result<Option<usize>, Invalid> {
+        if input.starts_with(b"\r\n") {
+            self.write_framing(output, b"0\r\n\r\n");
+            return Ok(Some(2));
+        }
         let mut fields = [EMPTY_HEADER; FIELDS_MAX];
         let (status, fields) = match httparse::parse_headers(input, &mut fields)? {
             Status::Complete((length, fields)) => (Status::Complete(length), fields),
             Status::Partial => (Status::Partial, &[][..]),
         };
-        let length = head_length(status, input.len(), HEAD_MAX)?;
-        if length.is_some() && self.writes_chunks {
+        let Some(length) = head_length(status, input.len(), HEAD_MAX)? else {
+            return Ok(None);
+        };
+        // httparse ends a line at a bare line feed. For a program before `lb`, the trailers may go on.
+        let mut lines = input[..length].split_inclusive(|&byte| byte == b'\n');
+        if !lines.all(|line| line.ends_with(b"\r\n")) {
+            return Err(Invalid::Malformed);
+        }
+        if self.writes_chunks {
             output.extend_from_slice(b"0\r\n");
             for field in fields {
                 let name = Name::of(field);
@@ -188,7 +199,7 @@ impl Body {
             }
             output.extend_from_slice(b"\r\n");
         }
-        Ok(length)
+        Ok(Some(length))
     }
 
     fn copy_data(&mut self, input: &[u8], limit: u64, output: &mut Vec<u8>) -> usize {
@@ -270,7 +281,14 @@ mod tests {
                 "{size}"
             );
         }
-        for chunks in ["1|ab|0||", "1|a\n0||", "0|a : b||"] {
+        for chunks in [
+            "1|ab|0||",
+            "1|a\n0||",
+            "0|a : b||",
+            "0|\n",
+            "0|a: b\n|",
+            "0|a: b|\n",
+        ] {
             assert_eq!(forward(chunks), Err(Invalid::Malformed), "{chunks}");
         }
     }
