@@ -5,7 +5,7 @@ use std::mem::MaybeUninit;
 use http::{Method, StatusCode};
 use httparse::{Header, ParserConfig};
 
-use super::fields::{FIELDS_MAX, Name, Options, add_length, tokens, write_field};
+use super::fields::{FIELDS_MAX, Name, Options, add_length, tokens, write_field, write_length};
 use super::{ANSWER_HEAD_MAX, Body, Invalid, RequestHead, Summary, count_empty_lines, head_length};
 
 /// A head that a server has sent.
@@ -86,7 +86,7 @@ impl AnswerHead {
         for field in &*parsed.headers {
             match Name::of(field) {
                 Name::ContentLength if std::mem::take(&mut needs_length) => {
-                    write_field(
+                    write_length(
                         &mut lines,
                         field.name,
                         tokens(field.value).next().unwrap_or_default(),
@@ -270,7 +270,7 @@ mod tests {
             ),
             (
                 GET,
-                "HTTP/1.1 200 -|content-length: 2, 2||ok!",
+                "HTTP/1.1 200 -|content-length: 02, 2||ok!",
                 "HTTP/1.1 200 -|content-length: 2||ok",
             ),
             (

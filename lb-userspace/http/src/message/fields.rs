@@ -116,6 +116,16 @@ pub(super) fn add_length(length: &mut Option<u64>, digits: &[u8]) -> Result<(), 
     }
 }
 
+/// Writes a valid length without leading zeros, with which some programs read it as an octal number.
+pub(super) fn write_length(output: &mut Vec<u8>, name: &str, mut digits: &[u8]) {
+    while let [b'0', rest @ ..] = digits
+        && !rest.is_empty()
+    {
+        digits = rest;
+    }
+    write_field(output, name, digits);
+}
+
 pub(super) fn write_field(output: &mut Vec<u8>, name: &str, value: &[u8]) {
     output.extend_from_slice(name.as_bytes());
     output.extend_from_slice(b": ");

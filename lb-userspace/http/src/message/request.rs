@@ -8,7 +8,7 @@ use http::Method;
 use httparse::Header;
 use lb_config::ForwardedFor;
 
-use super::fields::{FIELDS_MAX, Name, Options, add_length, tokens, write_field};
+use super::fields::{FIELDS_MAX, Name, Options, add_length, tokens, write_field, write_length};
 use super::{Body, HEAD_MAX, Invalid, count_empty_lines, forwarded_for, head_length, target};
 
 /// A head that a client has sent.
@@ -177,6 +177,7 @@ impl<'a> Facts<'a> {
                 (_, ForwardedFor::Replace) if forwarded_for::is_spelling(field.name) => {}
                 (Name::ForwardedFor, ForwardedFor::Append) => earlier_addresses.push(field.value),
                 (Name::ContentLength, _) if !std::mem::take(&mut needs_length) => {}
+                (Name::ContentLength, _) => write_length(output, field.name, field.value),
                 (Name::TransferEncoding, _) => write_field(output, field.name, b"chunked"),
                 (name, _) => {
                     has_addresses |= name == Name::ForwardedFor;
@@ -267,6 +268,8 @@ mod tests {
                 "Content-Length: 3|host: a|TE: trailers",
             ),
             ("Content-Length: 5|content-length: 05", "Content-Length: 5"),
+            ("Content-Length: 0010", "Content-Length: 10"),
+            ("Content-Length: 00", "Content-Length: 0"),
             (
                 "Content-Length: 5|Transfer-Encoding: Chunked",
                 "Transfer-Encoding: chunked",
