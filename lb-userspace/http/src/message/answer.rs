@@ -69,6 +69,9 @@ impl AnswerHead {
         let has_length = !has_body || facts.length.is_some() && !has_codings;
         let ends_with_connection = !has_length && !facts.is_chunked;
         let has_two_framings = has_codings && facts.length.is_some();
+        // If the server sent this body later, it would look like the answer to the next request.
+        let announces_forbidden_body =
+            status == StatusCode::NO_CONTENT && (has_codings || facts.length > Some(0));
 
         // There is room for the fields of `lb`, and for the part of the body that has arrived.
         let mut lines = Vec::with_capacity(input.len() + 64);
@@ -127,6 +130,7 @@ impl AnswerHead {
                 || !has_length && request.is_http10,
             closes_server: request.closes_server
                 || has_two_framings
+                || announces_forbidden_body
                 || ends_with_connection
                 || facts.options.closes(is_http10),
             is_for_http10: request.is_http10,
@@ -295,6 +299,28 @@ mod tests {
             ),
         ] {
             assert_eq!(forward(request, sent).as_deref(), Ok(received));
+        }
+    }
+
+    #[test]
+    fn a_204_that_announces_a_body_ends_the_connection_of_its_server() {
+        let request = RequestHead::parse(b"GET / HTTP/1.1\n\n", ForwardedFor::Off, [0; 4].into());
+        let (request, _) = request.unwrap().unwrap();
+        for (field, closes) in [
+            ("a: b", false),
+            ("content-length: 0", false),
+            ("content-length: 2", true),
+            ("transfer-encoding: chunked", true),
+        ] {
+            let answer = format!("HTTP/1.1 204 -\n{field}\n\n");
+            let (head, _) = AnswerHead::parse(answer.as_bytes(), &request)
+                .unwrap()
+                .unwrap();
+            assert_eq!(
+                (head.closes_server, head.closes_client),
+                (closes, false),
+                "{field}"
+            );
         }
     }
 
