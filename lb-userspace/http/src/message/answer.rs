@@ -216,8 +216,7 @@ fn write_unfolded(output: &mut Vec<u8>, field: &Header<'_>) {
         .value
         .split(|&byte| byte == b'\n')
         .map(<[u8]>::trim_ascii);
-    let lines = Vec::from_iter(lines.filter(|line| !line.is_empty()));
-    write_field(output, field.name, &lines.join(&b' '));
+    write_field(output, field.name, &Vec::from_iter(lines).join(&b' '));
 }
 
 #[cfg(test)]
@@ -269,8 +268,8 @@ mod tests {
         for (request, sent, received) in [
             (
                 GET,
-                "HTTP/1.0 200|a : b| c||ok",
-                "HTTP/1.1 200 |a: b c|transfer-encoding: chunked||2|ok|0||",
+                "HTTP/1.0 200|a : b| c| | d||ok",
+                "HTTP/1.1 200 |a: b c  d|transfer-encoding: chunked||2|ok|0||",
             ),
             (
                 GET,
