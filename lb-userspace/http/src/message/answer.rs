@@ -6,7 +6,9 @@ use http::{Method, StatusCode};
 use httparse::{Header, ParserConfig};
 
 use super::fields::{FIELDS_MAX, Name, Options, add_length, tokens, write_field, write_length};
-use super::{ANSWER_HEAD_MAX, Body, Invalid, RequestHead, Summary, count_empty_lines, head_length};
+use super::{
+    ANSWER_HEAD_MAX, Body, Invalid, RequestHead, Summary, count_empty_lines, head_length, truncate,
+};
 
 /// A head that a server has sent.
 #[derive(Debug)]
@@ -46,7 +48,11 @@ impl AnswerHead {
         let status = ParserConfig::default()
             .allow_spaces_after_header_name_in_responses(true)
             .allow_obsolete_multiline_headers_in_responses(true)
-            .parse_response_with_uninit_headers(&mut parsed, input, &mut fields)?;
+            .parse_response_with_uninit_headers(
+                &mut parsed,
+                truncate(input, ANSWER_HEAD_MAX),
+                &mut fields,
+            )?;
         let (Some(length), Some(code)) = (
             head_length(status, input.len(), ANSWER_HEAD_MAX)?,
             parsed.code,

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use httparse::{EMPTY_HEADER, Status};
 
 use super::fields::{FIELDS_MAX, Name, write_field};
-use super::{HEAD_MAX, Invalid, forwarded_for, head_length};
+use super::{HEAD_MAX, Invalid, forwarded_for, head_length, truncate};
 
 /// The longest line with the size of a chunk and its extensions.
 const SIZE_LINE_MAX: usize = 16 << 10;
@@ -175,10 +175,11 @@ impl Body {
             return Ok(Some(2));
         }
         let mut fields = [EMPTY_HEADER; FIELDS_MAX];
-        let (status, fields) = match httparse::parse_headers(input, &mut fields)? {
-            Status::Complete((length, fields)) => (Status::Complete(length), fields),
-            Status::Partial => (Status::Partial, &[][..]),
-        };
+        let (status, fields) =
+            match httparse::parse_headers(truncate(input, HEAD_MAX), &mut fields)? {
+                Status::Complete((length, fields)) => (Status::Complete(length), fields),
+                Status::Partial => (Status::Partial, &[][..]),
+            };
         let Some(length) = head_length(status, input.len(), HEAD_MAX)? else {
             return Ok(None);
         };
@@ -260,6 +261,20 @@ mod tests {
         let sent =
             "00A ;a=\"b\"|0123456789|1|\n|0|X-Sum:5|Content-Length: 9|X_Forwarded_For: a||next";
         assert_eq!(forward(sent).unwrap(), "a|0123456789|1|\n|0|X-Sum: 5||");
+    }
+
+    #[test]
+    fn a_size_line_and_trailers_have_limits() {
+        let pass = |start: &str, length: usize, end: &str| {
+            let input = [start, &"a".repeat(length), end].concat();
+            Body::chunks_of_answer(true)
+                .pass(input.as_bytes(), &mut Vec::new())
+                .err()
+        };
+        assert_eq!(pass("1;", SIZE_LINE_MAX - 4, "\r\n"), None);
+        assert_eq!(pass("1;", SIZE_LINE_MAX, ""), Some(Invalid::Malformed));
+        assert_eq!(pass("0\r\na:", HEAD_MAX - 6, "\r\n\r\n"), None);
+        assert_eq!(pass("0\r\na:", HEAD_MAX, "\0"), Some(Invalid::TooLarge));
     }
 
     #[test]

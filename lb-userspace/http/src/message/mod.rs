@@ -52,6 +52,12 @@ pub(crate) fn count_empty_lines(input: &[u8]) -> usize {
     input.len() - rest.len()
 }
 
+/// Returns the part of `input` that a head may take. An invalid byte behind it must not change the error,
+/// because that would depend on how many bytes have arrived.
+fn truncate(input: &[u8], limit: usize) -> &[u8] {
+    &input[..input.len().min(limit)]
+}
+
 /// Returns the length of a head, or `None` if more than the `arrived` bytes are needed.
 fn head_length(
     status: httparse::Status<usize>,

@@ -9,7 +9,9 @@ use httparse::Header;
 use lb_config::ForwardedFor;
 
 use super::fields::{FIELDS_MAX, Name, Options, add_length, tokens, write_field, write_length};
-use super::{Body, HEAD_MAX, Invalid, count_empty_lines, forwarded_for, head_length, target};
+use super::{
+    Body, HEAD_MAX, Invalid, count_empty_lines, forwarded_for, head_length, target, truncate,
+};
 
 /// A head that a client has sent.
 #[derive(Debug)]
@@ -58,6 +60,7 @@ impl RequestHead {
         rule: ForwardedFor,
         client: IpAddr,
     ) -> Result<Option<(Self, usize)>, Invalid> {
+        let input = truncate(input, HEAD_MAX);
         match Self::parse_as(input, input, rule, client) {
             // httparse demands UTF-8 in a target, but some clients send other encodings.
             Err(Invalid::Malformed) => Self::parse_as(&mask_first_line(input), input, rule, client),
@@ -306,6 +309,30 @@ mod tests {
             assert_eq!(
                 parse(head, ForwardedFor::Off).unwrap_err(),
                 Invalid::Malformed
+            );
+        }
+    }
+
+    #[test]
+    fn a_head_above_the_limit_is_too_large_whatever_follows() {
+        let head = |length: usize, end: &str| {
+            let value = "b".repeat(length - "GET / HTTP/1.1\na: \n\n".len());
+            parse(
+                format!("GET / HTTP/1.1\na: {value}{end}").as_bytes(),
+                ForwardedFor::Off,
+            )
+            .err()
+        };
+        assert_eq!(head(HEAD_MAX, "\n\n"), None);
+        assert_eq!(head(HEAD_MAX + 1, "\n\n"), Some(Invalid::TooLarge));
+        assert_eq!(head(HEAD_MAX + 2, "\0"), Some(Invalid::TooLarge));
+        for (count, error) in [
+            (FIELDS_MAX, None),
+            (FIELDS_MAX + 1, Some(Invalid::TooLarge)),
+        ] {
+            assert_eq!(
+                forward(&vec!["a: b"; count].join("|"), ForwardedFor::Off).err(),
+                error
             );
         }
     }
