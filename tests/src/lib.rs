@@ -3,6 +3,8 @@
 //!
 //! - [`chaos`]: injects many faults at once and checks the results.
 //! - [`containers`]: runs Kubernetes and Docker without changing the machine.
+//! - [`framing`]: compares the framing of HTTP/1 with hyper.
+//! - [`fuzz_seeds`]: writes the initial inputs of a fuzzer.
 //! - [`rows`]: test cases for the data path. Each case ("row") has a packet, the tables and the
 //!   expected result.
 //! - [`machine`]: runs local programs on another kernel, in a virtual machine.
@@ -11,6 +13,8 @@
 
 pub mod chaos;
 pub mod containers;
+pub mod framing;
+pub mod fuzz_seeds;
 pub mod machine;
 pub mod modified_program;
 pub mod rows;

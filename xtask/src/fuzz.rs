@@ -1,9 +1,9 @@
-//! `cargo xtask fuzz`: runs two fuzzers until the time is over or one finds an error. The first
-//! ([`wire`]) is guided by code coverage and tests the packet code as compiled for userspace. The
-//! second sends random packets to the eBPF program and to the same code in userspace, and compares
-//! the results.
+//! `cargo xtask fuzz`: runs three fuzzers until the time is over or one finds an error. Two are
+//! [`guided`] by code coverage: one tests the packet code as compiled for userspace, and one compares
+//! the framing of HTTP/1 with hyper. The third sends random packets to the eBPF program and to the
+//! same code in userspace, and compares the results.
 
-mod wire;
+mod guided;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -29,15 +29,15 @@ pub struct Options {
     /// Total duration
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     minutes: u32,
-    /// What to fuzz [default: both, half of the time each]
+    /// What to fuzz [default: all, a third of the time each]
     #[arg(long)]
     target: Option<Target>,
-    /// Seed of the random packets; the same seed generates the same packets [default: depends on
+    /// Seed of the random inputs; for `kernel`, the same seed generates the same packets [default: depends on
     /// the time]
     #[arg(long)]
     seed: Option<u64>,
-    /// Run the wire fuzzer once with a file that it saved when it found an error
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["minutes", "target", "seed"])]
+    /// Run the fuzzer `wire` or `http` once with a file that it saved when it found an error
+    #[arg(long, value_name = "FILE", requires = "target", conflicts_with_all = ["minutes", "seed"])]
     replay: Option<PathBuf>,
 }
 
@@ -45,8 +45,21 @@ pub struct Options {
 enum Target {
     /// Parser and packet processing in userspace, guided by code coverage. Needs no root
     Wire,
+    /// The framing of HTTP/1, compared with hyper and guided by code coverage. Needs no root
+    Http,
     /// The eBPF program, compared with the same code in userspace
     Kernel,
+}
+
+impl Target {
+    /// Returns the coverage-guided fuzzer, if this target has one.
+    const fn guided_fuzzer(self) -> Option<&'static guided::Fuzzer> {
+        match self {
+            Self::Wire => Some(&guided::WIRE),
+            Self::Http => Some(&guided::HTTP),
+            Self::Kernel => None,
+        }
+    }
 }
 
 impl Options {
@@ -54,7 +67,7 @@ impl Options {
     fn duration_of(&self, target: Target) -> Option<Duration> {
         let total = Duration::from_secs(60) * self.minutes;
         match self.target {
-            None => Some(total / 2),
+            None => Some(total / Target::value_variants().len() as u32),
             Some(selected) => (selected == target).then_some(total),
         }
     }
@@ -63,16 +76,25 @@ impl Options {
 /// Builds and runs the selected fuzzers.
 pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if let Some(file) = &options.replay {
-        let file = file.canonicalize();
-        return wire::replay(workspace, &file.context("cannot read the file to replay")?);
+        let fuzzer = options.target.and_then(Target::guided_fuzzer);
+        let fuzzer =
+            fuzzer.context("the kernel fuzzer saves no files; repeat its run with --seed")?;
+        let file = file
+            .canonicalize()
+            .context("cannot read the file to replay")?;
+        return guided::replay(workspace, fuzzer, &file);
     }
     let seed = options.seed.unwrap_or_else(time_based_seed);
     let kernel_duration = options.duration_of(Target::Kernel);
     if kernel_duration.is_some() {
         Privileges::get(Need::Lab)?;
     }
-    if let Some(duration) = options.duration_of(Target::Wire) {
-        wire::fuzz(workspace, duration, seed)?;
+    for &target in Target::value_variants() {
+        if let (Some(fuzzer), Some(duration)) =
+            (target.guided_fuzzer(), options.duration_of(target))
+        {
+            guided::fuzz(workspace, fuzzer, duration, seed)?;
+        }
     }
     match kernel_duration {
         Some(duration) => fuzz_kernel(workspace, duration, seed),
@@ -135,17 +157,17 @@ mod tests {
     #[test]
     fn the_time_is_split_between_the_targets() {
         let options = |target| Options {
-            minutes: 10,
+            minutes: 9,
             target,
             seed: None,
             replay: None,
         };
         let minutes = |number: u64| Some(Duration::from_secs(60 * number));
-        let both = options(None);
-        assert_eq!(both.duration_of(Target::Wire), minutes(5));
-        assert_eq!(both.duration_of(Target::Kernel), minutes(5));
+        for target in [Target::Wire, Target::Http, Target::Kernel] {
+            assert_eq!(options(None).duration_of(target), minutes(3));
+        }
         let wire = options(Some(Target::Wire));
-        assert_eq!(wire.duration_of(Target::Wire), minutes(10));
+        assert_eq!(wire.duration_of(Target::Wire), minutes(9));
         assert_eq!(wire.duration_of(Target::Kernel), None);
     }
 }

@@ -76,8 +76,7 @@ enum Command {
     Package(package::Options),
     /// Measure throughput, latency and CPU cost, compared with other load balancers
     Bench(bench::Options),
-    /// Fuzz the packet code: in userspace, guided by code coverage, and in the kernel, compared
-    /// with userspace
+    /// Fuzz the packet code, in userspace and in the kernel, and the framing of HTTP/1
     Fuzz(fuzz::Options),
     /// Inject random failures of nodes, links and the agent, and check what clients observed
     Chaos(chaos::Options),

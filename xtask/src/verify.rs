@@ -8,7 +8,7 @@ use crate::setup;
 use crate::step::{run, step};
 use crate::workspace::Workspace;
 
-/// Includes the fuzzer's source. With other features, the docs would check dependencies again.
+/// Includes the fuzzers' source. With other features, the docs would check dependencies again.
 const FEATURES: [&str; 2] = ["--features", "lb-tests/fuzz-source"];
 
 /// Checks format, lints and docs.

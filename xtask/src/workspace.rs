@@ -109,7 +109,7 @@ impl Workspace {
         self.root.join(path)
     }
 
-    /// Returns the directory for the wire fuzzer's build, corpus and findings.
+    /// Returns the directory for the build, the corpora and the findings of the coverage-guided fuzzers.
     pub fn fuzz_directory(&self) -> PathBuf {
         self.target.join("fuzz")
     }

@@ -4,9 +4,7 @@
 //! flags [`EGRESS`], [`KEEP_PARTIAL`] and [`IPV6`], bytes 1 and 2 are the number of the row in
 //! little-endian order, and the rest is the packet.
 
-use std::path::Path;
 use std::sync::LazyLock;
-use std::{fs, io};
 
 use anyhow::{Context as _, Result};
 use lb_common::packet::nat::PartialChecksum;
@@ -75,7 +73,7 @@ fn check_with_rows<A: Family>(
 }
 
 /// Returns an input for each row.
-fn seeds() -> impl Iterator<Item = Vec<u8>> {
+pub fn seeds() -> impl Iterator<Item = Vec<u8>> {
     let ipv4 = (0..).zip(ROWS_IPV4.iter()).map(|row| seed(row, 0));
     let ipv6 = (0..).zip(ROWS_IPV6.iter()).map(|row| seed(row, IPV6));
     ipv4.chain(ipv6)
@@ -88,22 +86,6 @@ fn seed<A: Family>((number, row): (u16, &Row<A>), family: u8) -> Vec<u8> {
     };
     let [low, high] = number.to_le_bytes();
     [&[flags, low, high], &row.packet[..]].concat()
-}
-
-/// Writes the inputs for all rows to `directory`, one file each. Removes the previous content of
-/// the directory.
-///
-/// # Errors
-/// A file cannot be written.
-pub fn write_seeds(directory: &Path) -> io::Result<()> {
-    if directory.exists() {
-        fs::remove_dir_all(directory)?;
-    }
-    fs::create_dir_all(directory)?;
-    for (number, seed) in seeds().enumerate() {
-        fs::write(directory.join(format!("row-{number:04}")), seed)?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The coverage-guided fuzzer (libFuzzer). It is built with stable Rust and a C++ compiler, with
+//! The coverage-guided fuzzers (libFuzzer). They are built with stable Rust and a C++ compiler, with
 //! the flags that cargo-fuzz uses with nightly Rust, except for those of the sanitizer.
 
 use std::fs;
@@ -28,14 +28,34 @@ const FLAGS: [&str; 8] = [
     "-Coverflow-checks",
 ];
 
-/// Maximum length of an input in bytes. The same as in the kernel fuzzer.
-const INPUT_MAX: usize = 3523;
+/// A coverage-guided fuzzer.
+pub struct Fuzzer {
+    /// Its value of `--target`. The binary in `lb-tests` is `NAME-fuzzer`.
+    name: &'static str,
+    subject: &'static str,
+    /// Maximum length of an input in bytes.
+    input_max: usize,
+}
+
+pub const WIRE: Fuzzer = Fuzzer {
+    name: "wire",
+    subject: "the wire format",
+    // The same as in the kernel fuzzer.
+    input_max: 3523,
+};
+
+pub const HTTP: Fuzzer = Fuzzer {
+    name: "http",
+    subject: "the framing of HTTP/1",
+    // Enough for several messages. Unit tests cover the limits of heads.
+    input_max: 2048,
+};
 
 /// Runs the fuzzer for `duration`. It starts with the saved corpus of earlier runs and
 /// generated examples.
-pub fn fuzz(workspace: &Workspace, duration: Duration, seed: u64) -> Result<()> {
-    let binary = build(workspace)?;
-    let directory = workspace.fuzz_directory();
+pub fn fuzz(workspace: &Workspace, fuzzer: &Fuzzer, duration: Duration, seed: u64) -> Result<()> {
+    let binary = build(workspace, fuzzer)?;
+    let directory = workspace.fuzz_directory().join(fuzzer.name);
     let [corpus, artifacts] = ["corpus", "found"].map(|name| directory.join(name));
     for directory in [&corpus, &artifacts] {
         fs::create_dir_all(directory)
@@ -45,22 +65,23 @@ pub fn fuzz(workspace: &Workspace, duration: Duration, seed: u64) -> Result<()> 
     let prefix = artifacts.join(format!("{seed}-"));
     // libFuzzer uses only 32 bits of the seed, and 0 means a random seed.
     let short_seed = (seed ^ (seed >> 32)) as u32 | 1;
-    let mut fuzzer = Command::new(binary);
-    fuzzer
+    let mut command = Command::new(binary);
+    command
         .arg(format!("-max_total_time={}", duration.as_secs()))
-        .arg(format!("-max_len={INPUT_MAX}"))
+        .arg(format!("-max_len={}", fuzzer.input_max))
         .arg(format!("-seed={short_seed}"))
         .arg(format!("-artifact_prefix={}", prefix.display()))
         .args(["-timeout=10", "-print_final_stats=1"])
         .args([&corpus, &seeds])
         .env("LB_FUZZ_SEEDS", &seeds);
-    let description = step_name("the wire format", duration, seed);
-    let Err(error) = step(description, || run_command(&mut fuzzer)) else {
+    let description = step_name(fuzzer.subject, duration, seed);
+    let Err(error) = step(description, || run_command(&mut command)) else {
         return Ok(());
     };
     match find_artifact(&artifacts, &format!("{seed}-")) {
         Some(file) => Err(error.context(format!(
-            "the fuzzer found an error; to reproduce it: cargo xtask fuzz --replay {}",
+            "the fuzzer found an error; to reproduce it: cargo xtask fuzz --target {} --replay {}",
+            fuzzer.name,
             file.display()
         ))),
         None => Err(error),
@@ -68,24 +89,29 @@ pub fn fuzz(workspace: &Workspace, duration: Duration, seed: u64) -> Result<()> 
 }
 
 /// Runs the fuzzer once with the input in `file`.
-pub fn replay(workspace: &Workspace, file: &Path) -> Result<()> {
-    let binary = build(workspace)?;
+pub fn replay(workspace: &Workspace, fuzzer: &Fuzzer, file: &Path) -> Result<()> {
+    let binary = build(workspace, fuzzer)?;
     let description = format!("replaying {}", file.display());
     step(description, || run_command(Command::new(binary).arg(file)))
 }
 
-fn build(workspace: &Workspace) -> Result<PathBuf> {
+fn build(workspace: &Workspace, fuzzer: &Fuzzer) -> Result<PathBuf> {
     setup::install(setup::Purpose::Fuzzing)?;
     let host = host_triple().context("cannot get the host target from rustc")?;
     let mut cargo = workspace.cargo("build");
     cargo
         .args(["--release", "-p", "lb-tests", "--features", "fuzz"])
         // With an explicit `--target`, build scripts and macros are not instrumented.
-        .args(["--bin", "wire-fuzzer", "--target", &host])
+        .args([
+            "--bin",
+            &format!("{}-fuzzer", fuzzer.name),
+            "--target",
+            &host,
+        ])
         .arg("--target-dir")
         .arg(workspace.fuzz_directory().join("build"))
         .env("CARGO_ENCODED_RUSTFLAGS", FLAGS.join("\x1f"));
-    step("building the wire fuzzer", || {
+    step(format!("building the {} fuzzer", fuzzer.name), || {
         build_executable(&mut cargo, executable)
     })
 }
