@@ -26,7 +26,7 @@ const UNSAFE_ALLOWED: [&str; 16] = [
     "lb-common/src/tables/socket_cells.rs",
     "lb-userspace/checks/",
     "lb-userspace/host/",
-    "lb-userspace/http/src/accept.rs",
+    "lb-userspace/http/src/threads/accept.rs",
     "lb-userspace/kernel/",
     "lb-userspace/proxy/src/socket_queues.rs",
     "tests/lab/src/balancer/unit/mod.rs",
@@ -182,7 +182,7 @@ fn trailing_whitespace(source: &Source) -> Vec<String> {
 /// The modules of a crate, from the lowest layer to the highest. A module imports only
 /// from its own layer and from the layers before it. The compiler checks this between crates, but
 /// not inside one.
-const LAYERS: [(&str, &[&str]); 5] = [
+const LAYERS: [(&str, &[&str]); 6] = [
     (
         "lb-common/src/",
         &[
@@ -213,6 +213,19 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "agent",
             "coordination",
             "balancer",
+        ],
+    ),
+    (
+        "lb-userspace/http/src/",
+        &[
+            "message",
+            "decision",
+            "service",
+            "transport",
+            "request",
+            "http1",
+            "http2",
+            "threads",
         ],
     ),
     (

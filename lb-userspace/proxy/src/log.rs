@@ -22,9 +22,8 @@ use super::tables::now_us;
 /// Maximum number of records that wait for the log's thread. Further records are lost, and counted.
 const RECORDS_MAX: usize = 15_000;
 
-/// Maximum length of a request's method and of its path in the log, in bytes. This limits the buffer.
+/// Maximum length of a request's method in the log, in bytes. This limits the buffer.
 const METHOD_MAX: usize = 32;
-const PATH_MAX: usize = 1024;
 
 /// The data for one line of the log.
 pub struct LogEntry {
@@ -54,7 +53,6 @@ pub struct LoggedRequest {
 
 impl From<lb_http::Record> for LogEntry {
     fn from(record: lb_http::Record) -> Self {
-        // These are copies, because the originals keep the whole head of the request in memory.
         let shorten = |text: &str, max| text[..text.floor_char_boundary(max)].to_owned();
         let (client, client_port) = parts(Some(record.addresses.client));
         let (vip, vip_port) = parts(Some(record.addresses.listen));
@@ -62,8 +60,7 @@ impl From<lb_http::Record> for LogEntry {
         let ended_us = now_us();
         let request = LoggedRequest {
             method: shorten(record.method.as_str(), METHOD_MAX),
-            // A quote would end the field in the text format.
-            path: shorten(&record.uri.path().replace('"', "%22"), PATH_MAX),
+            path: shorten(&record.path, lb_http::Record::PATH_MAX),
             status: record.status.map(|status| status.as_u16()),
             error: record.error,
             has_server: record.server.is_some(),

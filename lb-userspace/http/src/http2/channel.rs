@@ -5,33 +5,33 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::future::poll_fn;
-use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::Bytes;
 use foldhash::HashMap;
 use h2::client::{Builder, Connection, SendRequest};
 use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CONNECTION_WINDOW, STREAM_WINDOW};
-use crate::client_io::BUFFER_MAX;
-use crate::upstream::{IDLE_TIME, ServerIo};
+use super::pipe::Part;
+use super::windows::{CONNECTION_WINDOW, Windows};
+use crate::message::ANSWER_HEAD_MAX;
+use crate::service::Shared;
+use crate::transport::{ConnectError, IDLE_TIME, ServerSocket, ServerStream};
 
 /// Time for the last frames of a connection. Then the server gets a RST.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
 /// A connection to a server. Its task has one reference to it, and each of its streams has one.
-pub(crate) struct Channel {
+pub(super) struct Channel {
     server: SocketAddr,
     /// The address and port that the server sees.
     pub(super) source: SocketAddr,
-    pub(super) sender: SendRequest<Bytes>,
+    pub(super) sender: RefCell<SendRequest<Part>>,
     state: Cell<State>,
     /// True if it has got a stream since this was cleared.
     was_used: Cell<bool>,
@@ -48,23 +48,25 @@ enum State {
 }
 
 impl Channel {
-    /// Connects, and waits for the server's settings. So a server that hangs, or only speaks HTTP/1, gets
-    /// no byte of a request. The latter is reported as [`ErrorKind::InvalidData`].
-    async fn open(server: SocketAddr, header: &[u8]) -> io::Result<Rc<Self>> {
-        let (io, source) = ServerIo::connect(server, header).await?;
+    /// Waits for the server's settings. So a server that hangs, or only speaks HTTP/1, gets
+    /// no byte of a request.
+    async fn open(
+        socket: Box<ServerSocket>,
+        windows: Rc<Windows>,
+    ) -> Result<Rc<Self>, ConnectError> {
+        let (server, source, window) = (socket.server, socket.source, windows.size());
         let handshake = Builder::new()
             .enable_push(false)
             // An answer that crosses a cancellation would count as an error, and end the connection.
             .max_local_error_reset_streams(None)
             .initial_max_send_streams(0)
-            .initial_window_size(STREAM_WINDOW)
+            .initial_window_size(window)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_header_list_size(BUFFER_MAX as u32)
-            .max_send_buffer_size(BUFFER_MAX)
-            .handshake(io);
-        let (sender, mut connection) = handshake.await.map_err(io::Error::other)?;
+            .max_header_list_size(ANSWER_HEAD_MAX as u32)
+            .handshake(ServerStream::new(socket));
+        let (sender, mut connection) = handshake.await.or(Err(ConnectError::Local))?;
         poll_fn(|context| match Pin::new(&mut connection).poll(context) {
-            Poll::Ready(_) => Poll::Ready(Err(ErrorKind::InvalidData)),
+            Poll::Ready(_) => Poll::Ready(Err(ConnectError::NoHttp2)),
             Poll::Pending if sender.current_max_send_streams() == 0 => Poll::Pending,
             Poll::Pending => Poll::Ready(Ok(())),
         })
@@ -72,26 +74,35 @@ impl Channel {
         let channel = Rc::new(Self {
             server,
             source,
-            sender,
+            sender: RefCell::new(sender),
             state: Cell::new(State::Open),
             was_used: Cell::new(true),
             task: OnceCell::new(),
         });
-        spawn_local(Rc::clone(&channel).run(Box::new(connection)));
+        spawn_local(Rc::clone(&channel).run(Box::new(connection), windows, window));
         Ok(channel)
     }
 
-    async fn run(self: Rc<Self>, mut connection: Box<Connection<ServerIo>>) {
+    async fn run(
+        self: Rc<Self>,
+        mut connection: Box<Connection<ServerStream, Part>>,
+        windows: Rc<Windows>,
+        mut window: u32,
+    ) {
         let mut tick = pin!(sleep(IDLE_TIME));
+        let mut is_first = true;
         let has_ended = poll_fn(|context| {
             self.task.get_or_init(|| context.waker().clone());
             let has_streams = Rc::strong_count(&self) > 1;
-            while tick.as_mut().poll(context).is_ready() {
+            // The timer keeps the waker, and looking at its state costs less than polling it.
+            let is_due = std::mem::take(&mut is_first) || tick.is_elapsed();
+            while is_due && tick.as_mut().poll(context).is_ready() {
                 if !self.was_used.take() && !has_streams {
                     return Poll::Ready(false);
                 }
                 tick.as_mut().reset(Instant::now() + IDLE_TIME);
             }
+            windows.update(&mut window, |size| connection.set_initial_window_size(size));
             match self.state.get() {
                 State::Abandoned if !has_streams => Poll::Ready(true),
                 State::Retired if !has_streams => Poll::Ready(false),
@@ -107,8 +118,14 @@ impl Channel {
         }
     }
 
-    pub(crate) fn abandon(&self) {
+    /// Keeps further streams from it, because its server is gone.
+    pub(super) fn abandon(&self) {
         self.state.set(State::Abandoned);
+    }
+
+    fn close(&self) {
+        self.retire();
+        self.task.get().inspect(|task| task.wake_by_ref());
     }
 
     fn retire(&self) {
@@ -119,7 +136,7 @@ impl Channel {
 
     pub(super) fn has_got_goaway(&self) -> bool {
         let context = &mut Context::from_waker(Waker::noop());
-        let readiness = self.sender.clone().poll_ready(context);
+        let readiness = self.sender.borrow_mut().poll_ready(context);
         matches!(readiness, Poll::Ready(Err(error)) if error.is_go_away() && error.is_remote())
     }
 
@@ -127,26 +144,37 @@ impl Channel {
     fn is_open(&self) -> bool {
         let context = &mut Context::from_waker(Waker::noop());
         self.state.get() == State::Open
-            && matches!(self.sender.clone().poll_ready(context), Poll::Ready(Ok(())))
+            && matches!(
+                self.sender.borrow_mut().poll_ready(context),
+                Poll::Ready(Ok(()))
+            )
     }
 }
 
 /// The channels of a client's connection.
-#[derive(Default)]
-pub(crate) struct Channels {
+pub(super) struct Channels {
+    pub(super) windows: Rc<Windows>,
     all: RefCell<Vec<Weak<Channel>>>,
     /// Streams that arrive together open one channel to a server, not one each.
     turns: RefCell<HashMap<SocketAddr, Rc<Mutex<()>>>>,
 }
 
 impl Channels {
+    pub(super) fn new() -> Self {
+        Self {
+            windows: Rc::new(Windows::new()),
+            all: RefCell::default(),
+            turns: RefCell::default(),
+        }
+    }
+
     /// Returns a channel on which the server allows another stream.
     pub(super) fn take(&self, server: SocketAddr) -> Option<Rc<Channel>> {
         let all = self.all.borrow();
         let channel = all.iter().filter_map(Weak::upgrade).find(|channel| {
             let streams_with_this = Rc::strong_count(channel) - 1;
             channel.server == server
-                && streams_with_this <= channel.sender.current_max_send_streams()
+                && streams_with_this <= channel.sender.borrow().current_max_send_streams()
                 && channel.is_open()
         })?;
         channel.was_used.set(true);
@@ -154,25 +182,39 @@ impl Channels {
     }
 
     /// Returns a channel after `take` has found none. A new one begins with `header`.
-    pub(super) async fn open(&self, server: SocketAddr, header: &[u8]) -> io::Result<Rc<Channel>> {
+    pub(super) async fn open(
+        &self,
+        shared: &Shared,
+        server: SocketAddr,
+        header: &[u8],
+    ) -> Result<Rc<Channel>, ConnectError> {
         let turn = Rc::clone(self.turns.borrow_mut().entry(server).or_default());
         let _turn = turn.lock().await;
         if let Some(channel) = self.take(server) {
             return Ok(channel);
         }
-        let channel = Channel::open(server, header).await?;
+        let socket = ServerSocket::connect(shared, server, header).await?;
+        let channel = Channel::open(socket, Rc::clone(&self.windows)).await?;
         let mut all = self.all.borrow_mut();
         all.retain(|it| it.strong_count() > 0);
         all.push(Rc::downgrade(&channel));
         Ok(channel)
     }
+
+    /// Closes the channels without a stream.
+    pub(super) fn close_idle(&self) {
+        let all = self.all.borrow();
+        let idle = all.iter().filter(|it| it.strong_count() == 1);
+        idle.filter_map(Weak::upgrade).for_each(|it| it.close());
+    }
 }
 
 impl Drop for Channels {
     fn drop(&mut self) {
-        for channel in self.all.get_mut().iter().filter_map(Weak::upgrade) {
-            channel.retire();
-            channel.task.get().inspect(|task| task.wake_by_ref());
-        }
+        self.all
+            .get_mut()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .for_each(|it| it.close());
     }
 }

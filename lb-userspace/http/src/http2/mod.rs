@@ -1,23 +1,24 @@
-//! HTTP/2 without TLS, on h2, which is hyper's implementation of it.
+//! HTTP/2 without TLS, on h2.
 //!
-//! `client` accepts the streams of a connection. Each `stream` has its own task and session, and is
-//! forwarded like a request of HTTP/1. Its `attempt` takes a `channel` to the server, and a `pipe` sends
-//! each body that is `received`.
+//! A `connection` accepts the streams, each of which has its own task. A `stream` makes its `call` over a
+//! `channel` to a server, and a `pipe` sends each body that is `received`. `windows` limits what they hold.
 
-mod attempt;
+mod call;
 mod channel;
-mod client;
+mod connection;
 mod pipe;
 mod received;
 mod stream;
+mod upload;
+mod windows;
 
-pub(crate) use channel::{Channel, Channels};
-pub(crate) use client::serve;
-pub(crate) use pipe::Pipe;
-pub(crate) use received::Received;
+pub(crate) use connection::serve;
+use http::HeaderMap;
 
-/// The bytes of a stream that its sender may be ahead.
-const STREAM_WINDOW: u32 = 256 << 10;
-
-/// The same for a connection. It limits the memory, and only 128 stalled streams fill it.
-const CONNECTION_WINDOW: u32 = 128 * STREAM_WINDOW;
+/// Returns about the size that these fields would have in HTTP/1.
+fn size_of_fields(fields: &HeaderMap) -> usize {
+    fields
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len() + 4)
+        .sum()
+}

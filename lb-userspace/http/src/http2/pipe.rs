@@ -1,19 +1,26 @@
-//! Sends a body on a stream, as fast as the receiver's windows allow.
+//! Sends a body on a stream, as fast as the receiver takes it.
+//!
+//! While h2 has unsent parts of a stream, it gets no further ones. So small parts are joined meanwhile, and
+//! the sender's window covers all that `lb` holds.
 
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::cell::Cell;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use h2::SendStream;
-use hyper::body::Body;
 
-use crate::source::BodyError;
+use super::received::Received;
+
+/// The sender may wait for its window if so many bytes are unsent.
+const URGENT: usize = 2 << 10;
 
 /// Why a body was not sent whole.
-pub(crate) enum Break {
+pub(super) enum Break {
     /// The receiver has reset the stream, or its connection has ended.
     Receiver,
-    Sender(BodyError),
+    /// With the code of the sender's reset, if there was one.
+    Sender(Option<h2::Reason>),
 }
 
 impl From<h2::Error> for Break {
@@ -22,80 +29,144 @@ impl From<h2::Error> for Break {
     }
 }
 
-pub(crate) struct Pipe<B> {
-    pub(super) body: B,
-    pub(super) stream: SendStream<Bytes>,
-    /// A part that waits for the window.
-    held: Option<Bytes>,
-    /// The first part needs no window, because h2 queues it. That saves a step for each small message.
-    is_first: bool,
-    /// The bytes that were sent since this was cleared.
-    pub(super) sent: u64,
+/// The parts of a stream that h2 has not written yet.
+#[derive(Default)]
+struct Backlog {
+    bytes: Cell<usize>,
+    /// The task that waits until there are none.
+    task: Cell<Option<Waker>>,
 }
 
-impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Pipe<B> {
-    pub(super) const fn new(body: B, stream: SendStream<Bytes>) -> Self {
+/// A part of a body. h2 drops it when it is written, and tells that in no other way.
+pub(super) struct Part {
+    data: Bytes,
+    length: usize,
+    backlog: Rc<Backlog>,
+}
+
+impl Buf for Part {
+    fn remaining(&self) -> usize {
+        self.data.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.data
+    }
+
+    fn advance(&mut self, length: usize) {
+        self.data.advance(length);
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        self.backlog.bytes.update(|it| it - self.length);
+        if self.backlog.bytes.get() == 0
+            && let Some(task) = self.backlog.task.take()
+        {
+            task.wake();
+        }
+    }
+}
+
+pub(super) struct Pipe {
+    pub(super) stream: SendStream<Part>,
+    backlog: Rc<Backlog>,
+    /// All bytes that h2 has got.
+    total: usize,
+    has_ended: bool,
+}
+
+impl Pipe {
+    pub(super) fn new(stream: SendStream<Part>) -> Self {
         Self {
-            body,
             stream,
-            held: None,
-            is_first: true,
-            sent: 0,
+            backlog: Rc::default(),
+            total: 0,
+            has_ended: false,
         }
     }
 
-    /// Returns true if it waits for the receiver.
-    pub(super) const fn is_stalled(&self) -> bool {
-        self.held.is_some()
+    /// Returns the bytes that h2 holds.
+    pub(super) fn unsent(&self) -> usize {
+        self.backlog.bytes.get()
     }
 
-    /// Must not be polled again once it is ready.
-    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Break>> {
-        match self.poll_parts(context) {
-            Poll::Pending => self
+    /// Returns a number that changes when the receiver has taken a part.
+    pub(super) fn progress(&self) -> u64 {
+        (self.total - self.unsent()) as u64
+    }
+
+    /// Returns true if h2 has got the whole body.
+    pub(super) const fn has_ended(&self) -> bool {
+        self.has_ended
+    }
+
+    pub(super) fn send(&mut self, data: Bytes, is_last: bool) -> Result<(), Break> {
+        let (length, backlog) = (data.len(), Rc::clone(&self.backlog));
+        backlog.bytes.update(|it| it + length);
+        (self.total, self.has_ended) = (self.total + length, is_last);
+        Ok(self.stream.send_data(
+            Part {
+                data,
+                length,
+                backlog,
+            },
+            is_last,
+        )?)
+    }
+
+    pub(super) fn send_trailers(&mut self, trailers: http::HeaderMap) -> Result<(), Break> {
+        self.has_ended = true;
+        Ok(self.stream.send_trailers(trailers)?)
+    }
+
+    /// Sends what has arrived of `body`, and shows each part to `inspect`. [`Self::has_ended`] says whether
+    /// that was all. The task is woken when there is more to do.
+    pub(super) fn drive(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Received,
+        mut inspect: impl FnMut(&[u8]),
+    ) -> Result<(), Break> {
+        if self.unsent() == 0 {
+            while let Some(part) = body.take() {
+                inspect(&part);
+                self.send(part, body.is_drained())?;
+            }
+        }
+        match body
+            .ending
+            .as_ref()
+            .filter(|_| body.waiting() == 0 && !self.has_ended)
+        {
+            Some(Ok(Some(trailers))) => self.send_trailers(trailers.clone())?,
+            Some(Ok(None)) => self.send(Bytes::new(), true)?,
+            Some(Err(error)) => {
+                return Err(Break::Sender(error.reason().filter(|_| error.is_reset())));
+            }
+            None => {}
+        }
+        body.release(self.unsent());
+        if body.waiting() > 0 || self.unsent() >= URGENT {
+            self.backlog.task.set(Some(context.waker().clone()));
+        }
+        match self.has_ended {
+            true => Ok(()),
+            false => self
                 .stream
                 .poll_reset(context)
-                .map(|_| Err(Break::Receiver)),
-            ready => ready,
+                .is_pending()
+                .ok_or(Break::Receiver),
         }
     }
 
-    fn poll_parts(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Break>> {
-        loop {
-            if self.held.as_ref().is_some_and(|data| !data.is_empty())
-                && !std::mem::take(&mut self.is_first)
-            {
-                ready!(self.poll_window(context))?;
-            }
-            if let Some(data) = self.held.take() {
-                let is_last = self.body.is_end_stream();
-                self.sent += data.len() as u64;
-                self.stream.send_data(data, is_last)?;
-                if is_last {
-                    return Poll::Ready(Ok(()));
-                }
-            }
-            let next = ready!(Pin::new(&mut self.body).poll_frame(context));
-            let Some(frame) = next.transpose().map_err(Break::Sender)? else {
-                return Poll::Ready(Ok(self.stream.send_data(Bytes::new(), true)?));
-            };
-            match frame.into_data() {
-                Ok(data) => self.held = Some(data),
-                Err(frame) => {
-                    let trailers = frame.into_trailers().unwrap_or_default();
-                    return Poll::Ready(Ok(self.stream.send_trailers(trailers)?));
-                }
-            }
+    /// Is ready when h2 holds nothing more of the body.
+    pub(super) fn poll_flushed(&self, context: &Context<'_>) -> Poll<()> {
+        if self.unsent() == 0 {
+            return Poll::Ready(());
         }
-    }
-
-    /// Is ready when the windows have room beyond the earlier parts. Only a stream with a part asks for
-    /// room, so that silent streams take none from the others.
-    fn poll_window(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Break>> {
-        self.stream.reserve_capacity(1);
-        while self.stream.capacity() == 0 {
-            ready!(self.stream.poll_capacity(context)).ok_or(Break::Receiver)??;
-        }
-        Poll::Ready(Ok(()))
+        self.backlog.task.set(Some(context.waker().clone()));
+        Poll::Pending
     }
 }

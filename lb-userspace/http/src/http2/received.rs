@@ -1,77 +1,115 @@
 //! The body that arrives on a stream.
 
 use std::collections::VecDeque;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use h2::RecvStream;
-use hyper::body::Frame;
+use http::HeaderMap;
 
-use crate::source::Next;
+/// Smaller parts are copied and joined. h2 needs 300 bytes for each frame that waits, and a part keeps the
+/// whole buffer into which it was read.
+const SMALL_PART: usize = 8 << 10;
 
-/// Smaller parts are joined while they wait.
-const SMALL_PART: usize = 1 << 10;
+/// How a body has ended: in order with its trailers, or with an error.
+pub(super) type Ending = Result<Option<HeaderMap>, h2::Error>;
 
-/// The size up to which they are joined.
-const JOINED_PART: usize = 16 << 10;
-
-pub(crate) struct Received {
+pub(super) struct Received {
     stream: RecvStream,
-    /// The parts that `gather` has taken from `stream`. They still count against its window.
     parts: VecDeque<Bytes>,
-    /// The small ones after them.
-    joined: BytesMut,
+    /// The small parts after `parts`.
+    joined: Vec<u8>,
+    /// The bytes in both.
+    waiting: usize,
+    /// The bytes that were taken from them, and still count against the window.
+    taken: usize,
+    /// What follows the parts.
+    pub(super) ending: Option<Ending>,
 }
 
 impl Received {
-    pub(super) fn new(stream: RecvStream) -> Self {
+    pub(super) const fn new(stream: RecvStream) -> Self {
         Self {
             stream,
             parts: VecDeque::new(),
-            joined: BytesMut::new(),
+            joined: Vec::new(),
+            waiting: 0,
+            taken: 0,
+            ending: None,
         }
     }
 
-    pub(crate) fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Next> {
-        self.end_part();
-        let data = match self.parts.pop_front() {
-            Some(data) => Some(data),
-            None => ready!(self.stream.poll_data(context)?),
-        };
-        let frame = match data {
-            Some(data) => {
-                // The sender may only go on as fast as the parts are taken.
-                self.stream.flow_control().release_capacity(data.len())?;
-                Some(Frame::data(data))
-            }
-            None => ready!(self.stream.poll_trailers(context)?).map(Frame::trailers),
-        };
-        Poll::Ready(frame.map(Ok))
-    }
-
-    /// Must be called while the body cannot be sent on. h2 needs 300 bytes for each frame that waits, and
-    /// ends the connection if a few windows are full of small messages.
-    pub(crate) fn gather(&mut self, context: &mut Context<'_>) {
-        // h2 reports the end or an error again to `poll_frame`.
-        while let Poll::Ready(Some(Ok(data))) = self.stream.poll_data(context) {
-            if data.len() >= SMALL_PART || self.joined.len() >= JOINED_PART {
-                self.end_part();
-            }
-            match data.len() {
-                ..SMALL_PART => self.joined.extend_from_slice(&data),
-                _ => self.parts.push_back(data),
+    /// Takes all that has arrived. It must also be called while the body cannot be sent on, because h2 ends a
+    /// connection on which too many small frames wait.
+    pub(super) fn gather(&mut self, context: &mut Context<'_>) {
+        while self.ending.is_none()
+            && let Poll::Ready(next) = self.stream.poll_data(context)
+        {
+            match next {
+                Some(Ok(data)) => self.add(data),
+                Some(Err(error)) => self.ending = Some(Err(error)),
+                None => match self.stream.poll_trailers(context) {
+                    Poll::Ready(ending) => self.ending = Some(ending),
+                    Poll::Pending => return,
+                },
             }
         }
     }
 
-    fn end_part(&mut self) {
-        if !self.joined.is_empty() {
-            let part = std::mem::take(&mut self.joined);
-            self.parts.push_back(part.freeze());
+    fn add(&mut self, data: Bytes) {
+        self.waiting += data.len();
+        let is_small = data.len() < SMALL_PART;
+        if !self.joined.is_empty() && (!is_small || self.joined.len() >= SMALL_PART) {
+            // This drops the spare capacity.
+            self.parts
+                .push_back(std::mem::take(&mut self.joined).into_boxed_slice().into());
+        }
+        match is_small {
+            true => self.joined.extend_from_slice(&data),
+            false => self.parts.push_back(data),
         }
     }
 
-    pub(crate) fn is_end_stream(&self) -> bool {
-        self.parts.is_empty() && self.joined.is_empty() && self.stream.is_end_stream()
+    /// Returns the next part. It counts against the window until [`Self::release`].
+    pub(super) fn take(&mut self) -> Option<Bytes> {
+        let joined = || (!self.joined.is_empty()).then(|| std::mem::take(&mut self.joined).into());
+        let part: Bytes = self.parts.pop_front().or_else(joined)?;
+        self.waiting -= part.len();
+        self.taken += part.len();
+        Some(part)
+    }
+
+    /// Lets the sender go on by as many bytes as were taken, except for those that are `unsent`.
+    pub(super) fn release(&mut self, unsent: usize) {
+        if let done @ 1.. = self.taken.saturating_sub(unsent) {
+            self.taken -= done;
+            // This only fails for more than has arrived.
+            let _ = self.stream.flow_control().release_capacity(done);
+        }
+    }
+
+    pub(super) const fn waiting(&self) -> usize {
+        self.waiting
+    }
+
+    /// Returns true for an answer that has ended with its head.
+    pub(super) fn has_nothing(&self) -> bool {
+        self.is_drained()
+            || self.ending.is_none() && self.waiting == 0 && self.stream.is_end_stream()
+    }
+
+    /// Returns a copy of the bytes that wait.
+    pub(super) fn to_vec(&self) -> Vec<u8> {
+        self.parts
+            .iter()
+            .flatten()
+            .chain(&self.joined)
+            .copied()
+            .collect()
+    }
+
+    /// Returns true if nothing is left to send, not even trailers.
+    pub(super) const fn is_drained(&self) -> bool {
+        self.waiting == 0 && matches!(self.ending, Some(Ok(None)))
     }
 }

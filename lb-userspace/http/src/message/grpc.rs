@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
@@ -41,12 +40,13 @@ pub(crate) fn is_call(headers: &HeaderMap) -> bool {
     subtype.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
-/// Returns true if these first parts of a body contain a whole message.
-pub(crate) fn has_whole_message(parts: &[Bytes]) -> bool {
+/// Returns true if these first bytes of a body contain a whole message.
+pub(crate) fn has_whole_message(body: &[u8]) -> bool {
     // A message begins with a flag, and four bytes for its length.
-    let length_bytes = parts.iter().flatten().skip(1).take(4);
-    let length = length_bytes.fold(0, |length, &byte| length << 8 | u64::from(byte));
-    parts.iter().map(|part| part.len() as u64).sum::<u64>() >= 5 + length
+    let prefix = body.split_first_chunk();
+    prefix.is_some_and(|(&[_, a, b, c, d], rest)| {
+        rest.len() >= u32::from_be_bytes([a, b, c, d]) as usize
+    })
 }
 
 /// Returns the trailers that end a call. `message` must be printable ASCII without `%`.

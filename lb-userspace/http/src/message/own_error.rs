@@ -107,7 +107,7 @@ impl OwnError {
     pub(crate) const ENDED: Self = Self::new(
         StatusCode::BAD_GATEWAY,
         "proxy_internal_response",
-        "lb is stopping, or an operator has reset the stream",
+        "lb is stopping or short of memory, or an operator has reset the stream",
     );
 
     const fn new(status: StatusCode, name: &'static str, message: &'static str) -> Self {

@@ -149,7 +149,8 @@ fn play_fault(nodes: &Nodes, agent: &Agent, rng: &mut Rng) {
 
 #[test]
 fn no_write_is_applied_twice_and_each_answer_is_true() {
-    for seed in 0..2 {
+    let first: u64 = std::env::var("PROPTEST_RNG_SEED").map_or(0, |it| it.parse().unwrap());
+    for seed in 2 * first..2 * first + 2 {
         let (servers, mut agent) = cluster(SPREAD);
         let (mut rng, stops) = (Rng::with_seed(seed), AtomicBool::new(false));
         let (leader, applied, is_over) = Default::default();

@@ -1,5 +1,7 @@
 //! HTTP/2 and gRPC. The tests play the client and the servers with h2.
 
+mod resources;
+
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
 

@@ -173,6 +173,19 @@ fn neither_a_slow_reader_nor_an_upload_that_waits_fills_the_memory() {
 }
 
 #[test]
+fn a_client_that_closes_right_after_its_request_does_not_keep_a_silent_stream() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    // The FIN arrives with the request, so it could be that of a client that still reads.
+    agent.while_stopped(|| drop(ask(&agent, GET)));
+    let (_, server, _) = receive(&servers);
+    send(
+        &server,
+        "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n",
+    );
+    expect_reset(&server);
+}
+
+#[test]
 fn at_the_end_of_the_agent_a_request_that_waits_is_not_applied() {
     let (servers, mut agent) = cluster::<2>(SPREAD);
     servers[0].set_role(REPLICA);

@@ -28,52 +28,60 @@ fn headers_and_trailers_pass_but_not_those_of_the_connection() {
 }
 
 #[test]
-fn a_target_is_only_encoded_if_hyper_would_refuse_it() {
+fn targets_and_names_pass_as_they_arrive_also_in_pieces() {
     let (servers, agent) = cluster::<1>(TO_LEADER);
     let client = connect(agent.address());
-    let body = "GET /<a> HTTP/1.1\r\n";
-    for (sent, received) in [
-        (r#"/q?q=up{job="x"}"#, "/q?q=up{job=%22x%22}"),
-        ("/q?a<5&b>%35", "/q?a%3C5&b%3E%35"),
-        ("/a`b", "/a%60b"),
-        (r#"/"ä"?`"#, r#"/"ä"?`"#),
-    ] {
-        let head = |target| {
-            let length = body.len();
-            format!(
-                "PUT {target} HTTP/1.1\r\nhost: a\r\netag: \"<\"\r\ncontent-length: {length}\r\n\r\n"
-            )
-        };
-        send(&client, &head(sent));
+    client.set_nodelay(true).unwrap();
+    let long = format!("/q?\"{}", "x".repeat(20_000));
+    for (target, cut) in [(r#"/q?q=up{job="x"}"#, 0), ("/a`<ä>", 2), (&long, 1448)] {
+        let request = format!("PUT {target} HTTP/1.1\r\nHOST: a\r\nSOAPAction: 1\r\n\r\n");
+        send(&client, &request[..cut]);
+        std::thread::sleep(Duration::from_millis(20));
+        send(&client, &request[cut..]);
         let server = servers[0].accept();
-        expect_text(&server, &head(received));
-        send(&client, body);
-        expect_text(&server, body);
+        expect_text(&server, &request);
         send(&server, OK);
         expect_status(&client, 200);
     }
 }
 
 #[test]
-fn a_long_target_is_also_encoded_if_it_arrives_in_pieces() {
+fn early_hints_and_the_trailer_of_a_failed_export_reach_the_client() {
     let (servers, agent) = cluster::<1>(TO_LEADER);
-    let client = connect(agent.address());
-    client.set_nodelay(true).unwrap();
-    let padding = "x".repeat(20_000);
-    let head = |quote| {
-        format!("PUT /q?{quote}{padding}{quote} HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n")
-    };
-    let sent = head("\"");
-    // During the long pause, the connection is parked.
-    for (cut, pause_ms) in [(0, 0), (2, 20), (1448, 20), (1448, 2500), (20_012, 20)] {
-        send(&client, &sent[..cut]);
-        std::thread::sleep(Duration::from_millis(pause_ms));
-        send(&client, &sent[cut..]);
-        let server = servers[0].accept();
-        expect_text(&server, &head("%22"));
-        send(&server, OK);
-        expect_status(&client, 200);
+    let client = ask(&agent, GET);
+    let (_, server, _) = receive(&servers);
+    for part in [
+        "HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n",
+        "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nro",
+        "w\r\n0\r\nX-Export-Error: disk\r\n\r\n",
+    ] {
+        send(&server, part);
+        expect_text(&client, part);
     }
+}
+
+#[test]
+fn a_request_that_has_waited_leaves_in_one_segment() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    agent.lb(&["pause", "s", "--timeout", "5m"]);
+    let client = ask(&agent, PUT.trim_end_matches("value"));
+    agent.wait_for_queue(|queue| queue.waiting == 1);
+    send(&client, "value");
+    agent.lb(&["resume", "s"]);
+    let mut buffer = [0; 1000];
+    let length = servers[0].accept().read(&mut buffer).unwrap();
+    assert_eq!(str::from_utf8(&buffer[..length]), Ok(PUT));
+}
+
+#[test]
+fn bytes_behind_an_answer_close_the_connection_of_its_server() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    let client = ask(&agent, GET);
+    let (_, server, _) = receive(&servers);
+    send(&server, &OK_AND_KEEP.repeat(2));
+    expect_text(&client, OK_AND_KEEP);
+    assert_eq!(servers_of(&servers, &client, &[GET]), [0]);
+    expect_end(&server);
 }
 
 #[test]

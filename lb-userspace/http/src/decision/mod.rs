@@ -1,0 +1,11 @@
+//! The decisions about a request, without IO.
+
+mod classify;
+pub(crate) mod repeat;
+mod reuse;
+pub(crate) mod search;
+
+pub(crate) use classify::{Kind, Paths};
+pub(crate) use repeat::Failure;
+pub(crate) use reuse::Reuse;
+pub use search::NoServer;

@@ -1,0 +1,205 @@
+//! Sends a request to a server. The body is sent as it arrives, and a small one is kept for a repeat.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use tokio::time::{Sleep, sleep};
+
+use super::client::Client;
+use super::pass;
+use crate::message::{Invalid, RequestHead};
+use crate::request::{COPY_MAX, Request};
+use crate::service::Reservation;
+use crate::transport::{READ_MAX, Socket};
+
+/// How long a body waits for the server's `100 Continue`. curl waits as long.
+const CONTINUE_TIME: Duration = Duration::from_secs(1);
+
+const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
+
+/// A client that gave up while its request waited has its FIN behind the body. The end of such a body is
+/// held back for this time, in which that FIN can arrive.
+const FIN_TIME: Duration = Duration::from_millis(1);
+
+/// A smaller copy belongs to the fixed cost of its connection.
+const FREE_COPY: usize = 4 << 10;
+
+pub(super) struct Upload<'a> {
+    /// Its `bytes` also have the part of the body that is unsent, or kept for a repeat.
+    pub(super) head: RequestHead,
+    head_length: usize,
+    pub(super) has_body: bool,
+    /// The bytes that the present server has got.
+    sent: usize,
+    /// The memory for the copy. `None` once the bytes of the body are dropped as they are sent.
+    copy: Option<Reservation<'a>>,
+    /// False once a byte was dropped.
+    is_whole: bool,
+    /// True once the client may send its body. Until then, a request of any size can be repeated.
+    is_invited: bool,
+    /// True once the client has got `100 Continue`.
+    has_continued: bool,
+    /// The wait for the invitation, or [`FIN_TIME`].
+    timer: Option<Pin<Box<Sleep>>>,
+    /// True if the present server takes no more bytes. It may still have answered.
+    pub(super) is_rejected: bool,
+}
+
+impl<'a> Upload<'a> {
+    pub(super) fn new(head: RequestHead, copy: Reservation<'a>) -> Self {
+        let has_body = !head.body.is_complete();
+        Self {
+            head_length: head.bytes.len(),
+            has_body,
+            sent: 0,
+            copy: Some(copy),
+            is_whole: true,
+            is_invited: !has_body || !head.expects_continue,
+            has_continued: false,
+            timer: None,
+            is_rejected: false,
+            head,
+        }
+    }
+
+    /// Must be called before each attempt.
+    pub(super) fn restart(&mut self) {
+        (self.sent, self.is_rejected, self.timer) = (0, false, None);
+    }
+
+    pub(super) const fn is_repeatable(&self) -> bool {
+        self.is_whole
+    }
+
+    /// Returns true if the present server has got the whole request.
+    pub(super) fn is_complete(&self) -> bool {
+        self.head.body.is_complete() && self.unsent().is_empty()
+    }
+
+    pub(super) fn unsent(&self) -> &[u8] {
+        &self.head.bytes[self.sent..]
+    }
+
+    /// Returns the memory that it takes beside that of its copy.
+    pub(super) fn size(&self) -> usize {
+        match self.copy.as_ref().map_or(0, Reservation::bytes) {
+            0 => self.head.bytes.capacity(),
+            _ => self.head_length,
+        }
+    }
+
+    /// Lets the body follow. Returns true if the client has not got `100 Continue` yet, and is to get it now.
+    pub(super) fn invite(&mut self) -> bool {
+        self.timer.take_if(|_| !self.is_invited);
+        self.is_invited = true;
+        !std::mem::replace(&mut self.has_continued, true)
+    }
+
+    /// Must be called when the answer begins. An answer can go on for days, and must not keep the copy.
+    pub(super) fn end_attempts(&mut self) {
+        self.invite();
+        self.copy = None;
+        self.drop_sent();
+    }
+
+    /// Moves bytes from the client to the server, as far as that is possible now.
+    ///
+    /// # Errors
+    /// The client has sent an invalid body, or only a part.
+    pub(super) fn drive(
+        &mut self,
+        context: &mut Context<'_>,
+        client: &mut Client<'_>,
+        server: &Socket,
+        request: &Request<'_>,
+    ) -> Result<(), Invalid> {
+        while !self.is_rejected && !self.is_complete() {
+            if !self.is_invited {
+                let timer = self
+                    .timer
+                    .get_or_insert_with(|| Box::pin(sleep(CONTINUE_TIME)));
+                if timer.as_mut().poll(context).is_ready() && self.invite() {
+                    client.push(CONTINUE.to_vec());
+                }
+            }
+            // The first read comes before the first write, so that a head and a small body leave in one segment.
+            let has_room = self.sent == 0 || self.unsent().is_empty();
+            let has_read = self.is_invited && has_room && self.read(context, client, request)?;
+            if self.holds_end(context, client.socket) {
+                break;
+            }
+            if self.unsent().is_empty() {
+                match has_read {
+                    true => continue,
+                    false => break,
+                }
+            }
+            match server.poll_send(context, self.unsent(), false) {
+                Poll::Pending => break,
+                Poll::Ready(Err(_)) => self.is_rejected = true,
+                Poll::Ready(Ok(length)) => {
+                    self.sent += length;
+                    request.count_sent(length);
+                    self.drop_sent();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes what has arrived of the body. Returns false if the client has sent nothing new.
+    fn read(
+        &mut self,
+        context: &mut Context<'_>,
+        client: &mut Client<'_>,
+        request: &Request<'_>,
+    ) -> Result<bool, Invalid> {
+        let RequestHead { body, bytes, .. } = &mut self.head;
+        if body.is_complete() {
+            return Ok(false);
+        }
+        pass(body, client.input, &[], bytes)?;
+        let is_complete = body.is_complete();
+        let take = |new: &[u8]| match new {
+            [] => Err(Invalid::Malformed),
+            _ => pass(body, client.input, new, bytes),
+        };
+        let mut has_read = false;
+        if !is_complete
+            && let Poll::Ready(result) = client.socket.poll_receive(context, READ_MAX, take)
+        {
+            result.unwrap_or(Err(Invalid::Malformed))?;
+            has_read = true;
+            if !request.has_waited() {
+                client.last_spoken.set(Instant::now());
+            }
+        }
+        if body.is_complete() {
+            request.is_uploading.set(false);
+            self.timer = request.has_waited().then(|| Box::pin(sleep(FIN_TIME)));
+        }
+        let (length, is_small) = (bytes.len(), body.least_length() <= COPY_MAX);
+        self.copy
+            .take_if(|copy| !is_small || length > FREE_COPY && !copy.grow_to(length));
+        Ok(has_read)
+    }
+
+    /// Returns true while the end of a body that has waited must not be sent, because its client may be gone.
+    fn holds_end(&mut self, context: &mut Context<'_>, client: &Socket) -> bool {
+        let timer = self.timer.as_mut().filter(|_| self.is_invited);
+        // The connection watches for the FIN, and decides what it means.
+        timer.is_some_and(|it| it.as_mut().poll(context).is_pending() || client.has_unnoticed_end())
+    }
+
+    /// Drops the body so far, if the server has got it and there is no copy.
+    fn drop_sent(&mut self) {
+        if self.copy.is_none() && self.sent > self.head_length && self.unsent().is_empty() {
+            self.head.bytes.truncate(self.head_length);
+            (self.sent, self.is_whole) = (self.head_length, false);
+            if self.head.body.is_complete() && self.head.bytes.capacity() > FREE_COPY {
+                self.head.bytes.shrink_to_fit();
+            }
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! The body of a stream's request. It is sent as it arrives, and a small one is kept for a repeat.
+
+use std::task::Context;
+
+use bytes::Bytes;
+use h2::{Reason, RecvStream, SendStream};
+use http::HeaderMap;
+use http::header::CONTENT_LENGTH;
+
+use super::pipe::{Break, Part, Pipe};
+use super::received::Received;
+use crate::message::{forwarded_for, grpc};
+use crate::request::{COPY_MAX, Request};
+use crate::service::Reservation;
+
+pub(super) struct Upload<'a> {
+    body: Received,
+    /// The stream of the present attempt, while its server takes the body.
+    pipe: Option<Pipe>,
+    /// All that was taken from `body`, unless that is too much.
+    copy: Option<(Vec<u8>, Reservation<'a>)>,
+    taken: usize,
+    /// Some servers add the trailers to the headers.
+    removes_forwarded_for: bool,
+}
+
+impl<'a> Upload<'a> {
+    pub(super) const fn new(
+        body: RecvStream,
+        copy: Reservation<'a>,
+        removes_forwarded_for: bool,
+    ) -> Self {
+        Self {
+            body: Received::new(body),
+            pipe: None,
+            copy: Some((Vec::new(), copy)),
+            taken: 0,
+            removes_forwarded_for,
+        }
+    }
+
+    pub(super) const fn is_repeatable(&self) -> bool {
+        self.copy.is_some()
+    }
+
+    /// Returns true if the client has reset the stream, or has sent an invalid body.
+    pub(super) const fn is_broken(&self) -> bool {
+        matches!(self.body.ending, Some(Err(_)))
+    }
+
+    /// Returns true if the present server is still to get a part.
+    pub(super) fn is_running(&self) -> bool {
+        self.pipe.as_ref().is_some_and(|it| !it.has_ended())
+    }
+
+    /// Returns true if a server may have got enough to apply the request: the whole body, or in a call of
+    /// gRPC, which can be a stream of writes, a whole message.
+    pub(super) fn may_be_whole(&self, headers: &HeaderMap) -> bool {
+        // The end of the stream can follow later, but a server of HTTP/1 behind a proxy does not wait for that.
+        let length = headers
+            .get(CONTENT_LENGTH)
+            .and_then(|it| it.to_str().ok()?.parse().ok());
+        self.body.ending.is_some() && self.body.waiting() == 0
+            || length == Some(self.taken)
+            || grpc::is_call(headers)
+                && self
+                    .copy
+                    .as_ref()
+                    .is_none_or(|(it, _)| grpc::has_whole_message(it))
+    }
+
+    /// Returns the bytes that it holds beside its copy, and a number that changes when they move.
+    pub(super) fn held(&self) -> (usize, u64) {
+        let (unsent, progress) = self
+            .pipe
+            .as_ref()
+            .map_or((0, 0), |it| (it.unsent(), it.progress()));
+        (self.body.waiting() + unsent, progress)
+    }
+
+    /// Begins the body of an attempt, with the copy.
+    pub(super) fn begin(&mut self, stream: SendStream<Part>, request: &Request<'_>) {
+        let mut pipe = Pipe::new(stream);
+        if let Some((copy, _)) = self.copy.as_ref().filter(|(it, _)| !it.is_empty()) {
+            request.count_sent(copy.len());
+            // The answer reports a failure of the stream.
+            let _ = pipe.send(Bytes::copy_from_slice(copy), self.body.is_drained());
+        }
+        self.pipe = Some(pipe);
+    }
+
+    /// Ends the body of an attempt.
+    pub(super) fn detach(&mut self) {
+        // The server must not take a part of the body for the whole.
+        if let Some(mut pipe) = self
+            .pipe
+            .take()
+            .filter(|it| !it.has_ended() || it.unsent() > 0)
+        {
+            pipe.stream.send_reset(Reason::CANCEL);
+        }
+        self.body.release(0);
+    }
+
+    /// Must be called when the answer begins. A stream can go on for days, and must not keep its copy.
+    pub(super) fn end_attempts(&mut self) {
+        self.copy = None;
+    }
+
+    /// Takes what has arrived, and sends it if there is a server.
+    pub(super) fn drive(&mut self, context: &mut Context<'_>, request: &Request<'_>) {
+        self.body.gather(context);
+        if let (true, Some(Ok(Some(trailers)))) =
+            (self.removes_forwarded_for, &mut self.body.ending)
+        {
+            forwarded_for::remove(trailers);
+        }
+        let Some(pipe) = &mut self.pipe else { return };
+        let sent = pipe.drive(context, &mut self.body, |part| {
+            request.count_sent(part.len());
+            self.taken += part.len();
+            self.copy
+                .take_if(|(_, memory)| self.taken as u64 > COPY_MAX || !memory.grow_to(self.taken));
+            self.copy
+                .iter_mut()
+                .for_each(|(copy, _)| copy.extend_from_slice(part));
+        });
+        request.is_uploading.set(!pipe.has_ended());
+        match sent {
+            Ok(()) => {}
+            Err(Break::Sender(_)) => self.detach(),
+            Err(Break::Receiver) => {
+                self.pipe = None;
+                self.body.release(0);
+            }
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! The steps of an attempt that both versions of HTTP share.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use lb_common::wire::proxy_header::Header;
+use lb_engine::ClientFailure;
+use lb_engine::retry::CONNECT_TIMEOUT;
+use tokio::time::{Sleep, sleep, timeout};
+
+use super::Request;
+use crate::decision::{Failure, Kind, repeat};
+use crate::message::{OwnError, Summary};
+use crate::service::increment;
+use crate::transport::ConnectError;
+
+/// Time that a server has to accept a connection before another one is tried.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
+
+/// The least time that a request waits for a file descriptor. Idle connections are closed within it.
+const DESCRIPTOR_TIME: Duration = Duration::from_millis(500);
+
+/// An answer that may cause a repeat is read up to this size and for this time. A larger or slower one
+/// goes to the client.
+pub(crate) const ERROR_BODY_MAX: usize = 64 << 10;
+const ERROR_BODY_TIME: Duration = Duration::from_secs(1);
+
+/// A request that has a server.
+pub(crate) struct Attempt<'a> {
+    pub(crate) request: &'a Request<'a>,
+    pub(crate) server: SocketAddr,
+    pub(crate) may_repeat: bool,
+    pub(crate) needs_new_connection: bool,
+    /// Selects the server for the next attempt. Returns false if no other one is available now.
+    pub(super) select_other: &'a dyn Fn() -> bool,
+}
+
+/// How an attempt has ended.
+pub(crate) enum Outcome<A> {
+    Answered(A),
+    /// With the complete answer, if there is one.
+    Failed(Failure, Option<Box<A>>),
+    /// No other server would help.
+    Ended(OwnError),
+}
+
+impl<A> From<Failure> for Outcome<A> {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure, None)
+    }
+}
+
+impl Attempt<'_> {
+    /// Returns the connection that `open` makes, and the time that this has taken. `open` gets the header
+    /// of the PROXY protocol, if any.
+    pub(crate) async fn connect<T, A>(
+        &self,
+        open: impl AsyncFn(&[u8]) -> Result<T, ConnectError>,
+    ) -> Result<(T, Duration), Outcome<A>> {
+        let (request, addresses) = (self.request, self.request.session.addresses.get());
+        let version = request.settings.send_proxy;
+        let header = version.map(|it| Header::new(it, addresses.client, addresses.destination));
+        let deadline = Instant::now() + request.settings.rules.queue_timeout.max(DESCRIPTOR_TIME);
+        loop {
+            let started = Instant::now();
+            let handshake = open(header.as_ref().map_or(&[], Header::as_bytes));
+            return match self.await_handshake(handshake, started).await {
+                Some(Ok(connection)) => Ok((connection, started.elapsed())),
+                Some(Err(ConnectError::NoDescriptor)) if started < deadline => {
+                    request
+                        .wait(request.session.thread.shared.descriptors.wait())
+                        .await;
+                    continue;
+                }
+                Some(Err(ConnectError::NoDescriptor)) => {
+                    Err(Outcome::Ended(OwnError::NO_DESCRIPTOR))
+                }
+                Some(Err(ConnectError::NoHttp2)) => Err(Failure::NoHttp2.into()),
+                Some(Err(ConnectError::Refused)) => {
+                    self.report(ClientFailure::Refused);
+                    Err(Failure::Unsent.into())
+                }
+                Some(Err(ConnectError::Local)) | None => Err(Failure::Unsent.into()),
+            };
+        }
+    }
+
+    /// Returns `None` if the request should take another server.
+    async fn await_handshake<T>(
+        &self,
+        handshake: impl Future<Output = T>,
+        started: Instant,
+    ) -> Option<T> {
+        let mut handshake = pin!(handshake);
+        loop {
+            let step = poll_fn(|context| match self.has_lost_server() {
+                true => Poll::Ready(None),
+                false => handshake.as_mut().poll(context).map(Some),
+            });
+            if let Ok(result) = timeout(HANDSHAKE_TIME, step).await {
+                return result;
+            }
+            self.report(ClientFailure::Unanswered);
+            if started.elapsed() >= CONNECT_TIMEOUT || (self.select_other)() {
+                return None;
+            }
+        }
+    }
+
+    /// Counts that the request has a connection from `source`. A new one has had this `handshake`. Returns
+    /// false if the server was replaced meanwhile, because that must not get a write.
+    pub(crate) fn begin(&self, source: SocketAddr, handshake: Option<Duration>) -> bool {
+        self.request.set_source(source);
+        let is_current = self.request.with_lease(|lease| {
+            lease.count_connected(handshake);
+            lease.time_after_reset().is_none()
+        });
+        self.request.session.has_deadline.set(false);
+        is_current == Some(true)
+    }
+
+    /// Must be polled while the head of the answer is awaited. It is ready if that wait must end. `timer`
+    /// begins as `None`.
+    pub(crate) fn poll_patience(
+        &self,
+        context: &mut Context<'_>,
+        timer: &mut Option<Pin<Box<Sleep>>>,
+        is_repeatable: bool,
+    ) -> Poll<Failure> {
+        let request = self.request;
+        // The time of an upload is the client's.
+        if let Some(time) = request
+            .settings
+            .answer_timeout
+            .filter(|_| !request.is_uploading.get())
+        {
+            request.session.has_deadline.set(true);
+            if timer
+                .get_or_insert_with(|| Box::pin(sleep(time)))
+                .as_mut()
+                .poll(context)
+                .is_ready()
+            {
+                return Poll::Ready(Failure::TimedOut);
+            }
+        }
+        if !self.has_lost_server() {
+            return Poll::Pending;
+        }
+        // A read leaves its server as soon as it has another. Any other request follows the table of open
+        // connections.
+        let may_leave = request.kind == Kind::Read && self.may_repeat && is_repeatable;
+        match may_leave && (self.select_other)() {
+            true => Poll::Ready(Failure::Lost),
+            false => request.poll_cut_off(context).map(|()| Failure::Lost),
+        }
+    }
+
+    fn has_lost_server(&self) -> bool {
+        self.request
+            .with_lease(|lease| lease.is_down() || lease.time_after_reset().is_some())
+            == Some(true)
+    }
+
+    /// Counts an attempt that has got no answer.
+    pub(crate) fn fail<A>(&self, failure: Failure) -> Outcome<A> {
+        self.request.with_lease(|lease| {
+            increment(&lease.counters().requests);
+            increment(&lease.counters().errors);
+        });
+        // The repeat of a read may wait for this check.
+        if failure == Failure::Closed && self.request.kind == Kind::Read {
+            self.report(ClientFailure::TurnedAway);
+        }
+        failure.into()
+    }
+
+    /// Counts the head of an answer to a request for `target`, and returns the failure that it shows.
+    pub(crate) fn judge(&self, answer: &Summary, target: &[u8]) -> Option<Failure> {
+        self.request.with_lease(|lease| {
+            increment(&lease.counters().requests);
+            lease.counters().count_answer(answer.status);
+        });
+        let failure = repeat::failure_in_head(answer, target, &self.request.settings.authorities);
+        failure.inspect(|_| self.report(ClientFailure::TurnedAway))
+    }
+
+    /// Reads an answer that shows a `failure`. The client gets it if the repeat finds no server. `poll_body`
+    /// returns the whole body, or `None` if that has more than [`ERROR_BODY_MAX`].
+    pub(crate) async fn read_failure<A>(
+        &self,
+        mut answer: A,
+        failure: Failure,
+        mut poll_body: impl FnMut(&mut A, &mut Context<'_>) -> Poll<Result<Option<Vec<u8>>, Failure>>,
+    ) -> Outcome<A> {
+        if !self.may_repeat {
+            return Outcome::Answered(answer);
+        }
+        match timeout(
+            ERROR_BODY_TIME,
+            poll_fn(|context| poll_body(&mut answer, context)),
+        )
+        .await
+        {
+            Ok(Ok(Some(body))) if repeat::says_not_leader(&body) => {
+                Outcome::Failed(Failure::Refused, Some(Box::new(answer)))
+            }
+            Ok(Ok(Some(_))) => Outcome::Failed(failure, Some(Box::new(answer))),
+            Ok(Err(failure)) => failure.into(),
+            Ok(Ok(None)) | Err(_) => Outcome::Answered(answer),
+        }
+    }
+
+    fn report(&self, failure: ClientFailure) {
+        self.request.with_lease(|lease| lease.report(failure));
+    }
+}

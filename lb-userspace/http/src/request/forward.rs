@@ -1,0 +1,181 @@
+//! Does what the search for a server says, until the request has an answer.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Instant;
+
+use lb_common::tables::target::TargetId;
+use tokio::time::timeout_at;
+
+use super::{Attempt, Outcome, Request};
+use crate::decision::search::{Failed, Next, Search, Servers, Targets};
+use crate::decision::{Failure, NoServer};
+use crate::message::OwnError;
+use crate::service::{Choice, Lease, increment};
+
+/// A request in one version of HTTP.
+pub(crate) trait Sender {
+    /// An answer that has begun.
+    type Answer;
+
+    /// Sends the request to one server, and waits for the head of its answer.
+    async fn send(&mut self, attempt: &Attempt<'_>) -> Outcome<Self::Answer>;
+
+    /// Returns true if the whole body can still be sent from its start.
+    fn is_repeatable(&self) -> bool;
+}
+
+/// Returns the answer for the client.
+pub(crate) async fn forward<S: Sender>(
+    request: &Request<'_>,
+    sender: &mut S,
+) -> Result<S::Answer, OwnError> {
+    let (session, mut attempts) = (request.session, pin!(make_attempts(request, sender)));
+    poll_fn(|context| match session.must_stop() {
+        false => attempts.as_mut().poll(context),
+        true if request.may_be_applied() => Poll::Ready(Err(OwnError::NO_ANSWER)),
+        true if session.has_lost_memory() => Poll::Ready(Err(OwnError::NO_MEMORY)),
+        true => Poll::Ready(Err(OwnError::STOPPING)),
+    })
+    .await
+}
+
+async fn make_attempts<S: Sender>(
+    request: &Request<'_>,
+    sender: &mut S,
+) -> Result<S::Answer, OwnError> {
+    let state = &request.settings.state;
+    let mut search = Search::new(request.kind, request.settings.rules);
+    let mut next = search.next(request, request.started);
+    let (mut last_target, mut last_answer) = (TargetId::NONE, None::<Box<S::Answer>>);
+    // A repeat only counts for the service once it has a server.
+    let mut is_repeat = false;
+    loop {
+        let lease = match next {
+            Next::Send(lease) => lease,
+            waiting => match Box::pin(wait(request, &mut search, waiting, last_target)).await {
+                Ok(lease) => lease,
+                Err(error) => return last_answer.map(|it| *it).ok_or(error),
+            },
+        };
+        if is_repeat {
+            increment(&state.counters.repeats);
+        }
+        let (_, target, server) = lease.target();
+        request.assign(lease, search.repeats());
+        let other = Cell::new(None);
+        let select_other = || {
+            search
+                .select_other(request, server)
+                .map(|it| other.set(Some(it)))
+                .is_some()
+        };
+        let attempt = Attempt {
+            request,
+            server,
+            may_repeat: search.may_repeat(),
+            needs_new_connection: search.needs_new_connection(),
+            select_other: &select_other,
+        };
+        let (failure, answer) = match sender.send(&attempt).await {
+            Outcome::Answered(answer) => return Ok(answer),
+            Outcome::Ended(error) => return Err(error),
+            Outcome::Failed(Failure::Closed | Failure::Lost | Failure::TimedOut, _)
+                if !request.may_be_applied() && sender.is_repeatable() =>
+            {
+                (Failure::Unsent, None)
+            }
+            Outcome::Failed(failure, answer) => (failure, answer),
+        };
+        let failed = Failed {
+            failure,
+            server,
+            has_answer: answer.is_some(),
+            is_repeatable: sender.is_repeatable(),
+            has_budget: state.budget.allows_repeat(),
+        };
+        let now = Instant::now();
+        let verdict = search.after_failure(failed, now);
+        if verdict.is_ok() || failure.proves_unapplied() {
+            request.count_as_unsent();
+        }
+        if let Err(error) = verdict {
+            return answer.map(|it| *it).ok_or(error);
+        }
+        is_repeat = failure != Failure::Unsent;
+        if let Some(lease) = request.take_lease().filter(|_| is_repeat) {
+            increment(&lease.counters().repeats);
+        }
+        if failure == Failure::Unavailable {
+            state.budget.count_repeat();
+        }
+        (last_target, last_answer) = (target, answer.or(last_answer));
+        next = other
+            .take()
+            .map_or_else(|| search.next(request, now), Next::Send);
+    }
+}
+
+/// Returns a server after the search has found none. `last_target` is that of the last attempt.
+async fn wait(
+    request: &Request<'_>,
+    search: &mut Search,
+    mut next: Next<Box<dyn Lease>>,
+    last_target: TargetId,
+) -> Result<Box<dyn Lease>, OwnError> {
+    let balancer = &request.session.thread.shared.balancer;
+    loop {
+        next = match next {
+            Next::Send(lease) => return Ok(lease),
+            Next::GiveUp(error) => return Err(error),
+            Next::AwaitCheck(end) => {
+                let _ = request
+                    .wait(timeout_at(end.into(), balancer.await_check(last_target)))
+                    .await;
+                search.after_check(request, Instant::now())
+            }
+            Next::Queue(targets, reason) => {
+                let (addresses, targets) =
+                    (request.session.addresses.get(), request.address_of(targets));
+                match request
+                    .wait(balancer.wait(&addresses, targets, reason))
+                    .await
+                {
+                    Ok(lease) => Next::Send(lease),
+                    Err(reason) => search.after_queue(request, reason),
+                }
+            }
+        };
+    }
+}
+
+impl Request<'_> {
+    /// Returns the address under which the tables have these targets.
+    fn address_of(&self, targets: Targets) -> SocketAddr {
+        match targets {
+            Targets::Route => self.session.addresses.get().listen,
+            Targets::Reads => self.settings.reads,
+        }
+    }
+}
+
+impl Servers for Request<'_> {
+    type Lease = Box<dyn Lease>;
+
+    fn select(&self, targets: Targets, tried: &[SocketAddr]) -> Result<Self::Lease, NoServer> {
+        let session = self.session;
+        let choice = Choice {
+            targets: self.address_of(targets),
+            tried,
+            preferred: session.login.get(),
+        };
+        session
+            .thread
+            .shared
+            .balancer
+            .select(&session.addresses.get(), choice)
+    }
+}

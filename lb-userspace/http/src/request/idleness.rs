@@ -1,0 +1,77 @@
+//! Measures how long a connection has been silent, without a timer for each request.
+
+use std::pin::Pin;
+use std::task::Context;
+use std::time::{Duration, Instant};
+
+use tokio::task::unconstrained;
+use tokio::time::{Sleep, sleep};
+
+use crate::transport::Socket;
+
+/// The time between two looks at a busy connection.
+const TICK: Duration = Duration::from_millis(500);
+
+pub(crate) struct Idleness {
+    tick: Pin<Box<Sleep>>,
+    /// True if `tick` has the waker. Looking at its state costs less than polling it.
+    is_armed: bool,
+    progress: u64,
+    /// The last look that has found a change of `progress`.
+    last_active: Instant,
+    silence: Duration,
+}
+
+impl Idleness {
+    pub(crate) fn new() -> Self {
+        Self {
+            tick: Box::pin(sleep(TICK)),
+            is_armed: false,
+            progress: 0,
+            last_active: Instant::now(),
+            silence: Duration::ZERO,
+        }
+    }
+
+    /// Returns the time without a byte on `socket`, which is at most an eighth of `timeout` too short. The
+    /// task is woken when that time grows.
+    pub(crate) fn poll_silence(
+        &mut self,
+        context: &mut Context<'_>,
+        socket: &Socket,
+        timeout: Duration,
+    ) -> Duration {
+        if !self.silence.is_zero() && socket.progress() != self.progress {
+            self.restart(socket, Instant::now());
+            self.schedule(TICK);
+        }
+        while (!self.is_armed || self.tick.is_elapsed()) && self.poll_tick(context) {
+            let now = Instant::now();
+            if socket.progress() != self.progress {
+                self.restart(socket, now);
+            }
+            self.silence = now - self.last_active;
+            // Long polls and idle connections need fewer looks.
+            self.schedule((self.silence / 2).min(timeout / 8).max(TICK));
+        }
+        self.silence
+    }
+
+    /// Counts the present as activity.
+    pub(crate) fn restart(&mut self, socket: &Socket, now: Instant) {
+        (self.progress, self.last_active, self.silence) = (socket.progress(), now, Duration::ZERO);
+    }
+
+    fn schedule(&mut self, pause: Duration) {
+        self.tick.as_mut().reset((Instant::now() + pause).into());
+        self.is_armed = false;
+    }
+
+    /// Returns true if the tick is due, even if the task has used up its turn.
+    fn poll_tick(&mut self, context: &mut Context<'_>) -> bool {
+        self.is_armed = true;
+        Pin::new(&mut unconstrained(self.tick.as_mut()))
+            .poll(context)
+            .is_ready()
+    }
+}

@@ -1,0 +1,26 @@
+//! One request in either version of HTTP, and its place in a thread.
+
+mod attempt;
+mod forward;
+mod idleness;
+mod session;
+mod state;
+mod thread;
+
+use std::time::Duration;
+
+pub(crate) use attempt::{Attempt, ERROR_BODY_MAX, Outcome};
+pub(crate) use forward::{Sender, forward};
+pub(crate) use idleness::Idleness;
+pub(crate) use session::{Activity, End, Order, Session, Upgraded};
+pub(crate) use state::Request;
+pub(crate) use thread::{Stage, Thread};
+
+/// How long running requests may take when the agent stops.
+pub(crate) const FINISH_TIME: Duration = Duration::from_secs(5);
+
+/// Time for the head of a request, from its first byte.
+pub(crate) const HEAD_TIME: Duration = Duration::from_secs(10);
+
+/// The largest body that can be repeated.
+pub(crate) const COPY_MAX: u64 = 1 << 20;

@@ -1,0 +1,205 @@
+//! A task as its thread sees it: the connection of a client, or in HTTP/2 one of its streams. A session has
+//! one request at a time.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::future::poll_fn;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Instant;
+
+use super::{Stage, Thread};
+use crate::message::OwnError;
+use crate::service::{Addresses, Alarm, Holding, Lease, OpenRequest, Settings};
+use crate::transport::{IdleSockets, ServerSocket};
+
+/// What a session does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Activity {
+    /// It has no request, or only a part of the head.
+    Idle,
+    /// It has a request, which has arrived at this time.
+    Running(Instant),
+    /// Its streams have the requests. The time is that of the agent's last step towards its end.
+    Multiplexed(Option<Instant>),
+    /// It takes no more requests.
+    Ending,
+}
+
+/// How a session has to end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Order {
+    /// After the present answer.
+    Close,
+    Reset,
+}
+
+/// How a connection leaves its version of HTTP.
+pub(crate) enum End {
+    /// With a FIN, because the client has sent all that it will send.
+    Close,
+    /// With a FIN, after what the client still sends.
+    Linger,
+    /// The same, after an answer of `lb` to a request that was not read.
+    Reject(OwnError),
+    Reset,
+    /// To the proxy, after the status 101.
+    Upgrade(Box<Upgraded>),
+    /// To the next agent.
+    Keep,
+    /// To HTTP/2.
+    Http2,
+}
+
+/// The server's side of a connection after the status 101.
+pub(crate) struct Upgraded {
+    pub(crate) server: Box<ServerSocket>,
+    pub(crate) lease: Box<dyn Lease>,
+    /// The answer, and the bytes that have followed it.
+    pub(crate) from_server: Vec<u8>,
+}
+
+pub(crate) struct Session {
+    pub(crate) thread: Rc<Thread>,
+    /// Its key in the thread's sessions.
+    key: usize,
+    /// For a stream, the key of its connection.
+    parent: Option<usize>,
+    pub(crate) addresses: Cell<Addresses>,
+    pub(crate) vip: Option<IpAddr>,
+    pub(crate) settings: RefCell<Rc<Settings>>,
+    task: Waker,
+    order: Cell<Option<Order>>,
+    alarm: OnceCell<Arc<Alarm>>,
+    pub(crate) activity: Cell<Activity>,
+    /// Its request, if that has a server.
+    pub(crate) open_request: Cell<Option<OpenRequest>>,
+    /// True if the queue or `answer_timeout` will end its request with an answer, so `idle_timeout` must not.
+    pub(crate) has_deadline: Cell<bool>,
+    /// The server at which the client has authenticated its connection.
+    pub(crate) login: Cell<Option<SocketAddr>>,
+    /// The connections to servers that no other client may use.
+    pub(crate) idle: IdleSockets,
+}
+
+impl Session {
+    /// Registers the present task as the connection of a client.
+    pub(crate) async fn start(
+        thread: Rc<Thread>,
+        addresses: Addresses,
+        vip: Option<IpAddr>,
+        settings: Rc<Settings>,
+    ) -> Rc<Self> {
+        Self::register(thread, None, addresses, vip, settings, own_waker().await)
+    }
+
+    /// Registers the present task as a stream of this connection.
+    pub(crate) async fn start_stream(&self) -> Rc<Self> {
+        let (task, thread) = (own_waker().await, Rc::clone(&self.thread));
+        Self::register(
+            thread,
+            Some(self.key),
+            self.addresses.get(),
+            None,
+            self.settings(),
+            task,
+        )
+    }
+
+    fn register(
+        thread: Rc<Thread>,
+        parent: Option<usize>,
+        addresses: Addresses,
+        vip: Option<IpAddr>,
+        settings: Rc<Settings>,
+        task: Waker,
+    ) -> Rc<Self> {
+        Rc::new_cyclic(|session| {
+            let key = thread.sessions.borrow_mut().insert(session.clone());
+            Self {
+                thread,
+                key,
+                parent,
+                addresses: Cell::new(addresses),
+                vip,
+                settings: RefCell::new(settings),
+                task,
+                order: Cell::new(None),
+                alarm: OnceCell::new(),
+                activity: Cell::new(Activity::Idle),
+                open_request: Cell::new(None),
+                has_deadline: Cell::new(false),
+                login: Cell::new(None),
+                idle: IdleSockets::default(),
+            }
+        })
+    }
+
+    pub(crate) fn settings(&self) -> Rc<Settings> {
+        Rc::clone(&self.settings.borrow())
+    }
+
+    pub(crate) fn wake(&self) {
+        self.task.wake_by_ref();
+    }
+
+    pub(crate) fn give(&self, order: Order) {
+        self.order.update(|earlier| earlier.max(Some(order)));
+        self.wake();
+    }
+
+    pub(crate) fn order(&self) -> Option<Order> {
+        match self.has_lost_memory() {
+            true => Some(Order::Reset),
+            false => self.order.get(),
+        }
+    }
+
+    /// Returns true if the request must end now.
+    pub(crate) fn must_stop(&self) -> bool {
+        self.thread.stage() == Stage::Stopping || self.order() == Some(Order::Reset)
+    }
+
+    /// Returns true if a budget has taken back the memory of a holding.
+    pub(crate) fn has_lost_memory(&self) -> bool {
+        self.alarm.get().is_some_and(|it| it.is_raised())
+    }
+
+    /// Calls [`Holding::set`]. If the budget takes the memory back, the session has [`Order::Reset`].
+    pub(crate) fn hold(&self, holding: &mut Holding<'_>, bytes: usize, progress: u64) {
+        let create = || Arc::new(Alarm::new(self.task.clone()));
+        holding.set(bytes, progress, || {
+            Arc::clone(self.alarm.get_or_init(create))
+        });
+    }
+
+    /// Returns true if one of its streams has a deadline.
+    pub(crate) fn has_stream_with_deadline(&self) -> bool {
+        self.thread
+            .has_session(|it| it.parent == Some(self.key) && it.has_deadline.get())
+    }
+
+    /// Must be polled before a connection without a request reads. It is pending while the connection has to
+    /// wait for the next agent.
+    pub(crate) fn poll_permission(&self) -> Poll<Result<(), End>> {
+        match (self.order(), self.thread.stage()) {
+            (Some(Order::Reset), _) => Poll::Ready(Err(End::Reset)),
+            (Some(Order::Close), _) => Poll::Ready(Err(End::Close)),
+            (None, Stage::Stopping) => Poll::Ready(Err(End::Keep)),
+            (None, Stage::Holding) => Poll::Pending,
+            (None, Stage::Serving) => Poll::Ready(Ok(())),
+        }
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.thread.sessions.borrow_mut().remove(self.key);
+        self.idle.close_all();
+    }
+}
+
+async fn own_waker() -> Waker {
+    poll_fn(|context| Poll::Ready(context.waker().clone())).await
+}

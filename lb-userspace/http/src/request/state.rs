@@ -1,0 +1,222 @@
+//! The state of a request: its server, and how far it has got.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use http::{Method, StatusCode};
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
+use tokio::time::{Sleep, sleep};
+
+use super::{Activity, Session};
+use crate::decision::Kind;
+use crate::message::{Explained, OwnError, target};
+use crate::service::{Lease, OpenRequest, Record, Settings, increment};
+
+/// A quote would end the field in the text format of the log.
+const UNLOGGED: &AsciiSet = &CONTROLS.add(b'"');
+
+/// How far the present attempt has got. Only this says whether a request may have been applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    /// No server has got a byte, or the last one has shown that it has not applied the request.
+    Unsent,
+    Sent,
+    /// The client gets an answer.
+    Answering,
+}
+
+/// A request runs until this is dropped.
+pub(crate) struct Request<'a> {
+    pub(crate) session: &'a Session,
+    pub(crate) settings: Rc<Settings>,
+    pub(crate) kind: Kind,
+    pub(crate) started: Instant,
+    progress: Cell<Progress>,
+    lease: RefCell<Option<Box<dyn Lease>>>,
+    /// The time that it has after the reset of its target.
+    last_time: RefCell<Option<Pin<Box<Sleep>>>>,
+    /// True if a part of its body is unread.
+    pub(crate) is_uploading: Cell<bool>,
+    has_waited: Cell<bool>,
+    /// `None` if requests are not logged.
+    record: RefCell<Option<Box<Record>>>,
+}
+
+impl<'a> Request<'a> {
+    pub(crate) fn start(
+        session: &'a Session,
+        method: &Method,
+        target: &[u8],
+        is_upgrade: bool,
+    ) -> Self {
+        let (settings, started) = (session.settings(), Instant::now());
+        session.activity.set(Activity::Running(started));
+        session.has_deadline.set(true);
+        increment(&settings.state.counters.requests);
+        settings.state.budget.count_request();
+        let path = target::path(target);
+        let record = session.thread.shared.balancer.is_logging().then(|| {
+            Box::new(Record {
+                addresses: session.addresses.get(),
+                method: method.clone(),
+                path: percent_encode(&path[..path.len().min(Record::PATH_MAX)], UNLOGGED)
+                    .to_string(),
+                status: None,
+                error: None,
+                server: None,
+                repeats: 0,
+                waited: Duration::ZERO,
+                duration: Duration::ZERO,
+            })
+        });
+        Self {
+            session,
+            kind: if is_upgrade {
+                Kind::Write
+            } else {
+                settings.paths.classify(method, path)
+            },
+            settings,
+            started,
+            progress: Cell::new(Progress::Unsent),
+            lease: RefCell::default(),
+            last_time: RefCell::default(),
+            is_uploading: Cell::new(false),
+            has_waited: Cell::new(false),
+            record: RefCell::new(record),
+        }
+    }
+
+    /// Gives the request a server, for the attempt after so many `repeats`.
+    pub(super) fn assign(&self, lease: Box<dyn Lease>, repeats: u8) {
+        let (service, target, server) = lease.target();
+        self.session.open_request.set(Some(OpenRequest {
+            addresses: self.session.addresses.get(),
+            service,
+            target,
+            server,
+            source: None,
+            started: self.started,
+        }));
+        self.update_record(|record| (record.server, record.repeats) = (Some(server), repeats));
+        self.lease.replace(Some(lease));
+    }
+
+    /// Ends the request at its server, and returns its place there.
+    pub(crate) fn take_lease(&self) -> Option<Box<dyn Lease>> {
+        self.session.open_request.set(None);
+        self.last_time.take();
+        self.lease.take()
+    }
+
+    pub(super) fn with_lease<T>(&self, read: impl FnOnce(&dyn Lease) -> T) -> Option<T> {
+        self.lease.borrow().as_deref().map(read)
+    }
+
+    /// Stores the address and port that the server sees.
+    pub(super) fn set_source(&self, source: SocketAddr) {
+        let (open, source) = (&self.session.open_request, Some(source));
+        open.update(|it| it.map(|it| OpenRequest { source, ..it }));
+    }
+
+    /// Must be called as soon as a server can get these bytes of the request.
+    pub(crate) fn count_sent(&self, bytes: usize) {
+        if self.progress.get() == Progress::Unsent {
+            self.progress.set(Progress::Sent);
+        }
+        self.with_lease(|lease| lease.count_bytes([bytes as u64, 0]));
+    }
+
+    pub(crate) fn count_received(&self, bytes: usize) {
+        self.with_lease(|lease| lease.count_bytes([0, bytes as u64]));
+    }
+
+    /// Must only be called if the request is not applied, or may be applied again.
+    pub(crate) fn count_as_unsent(&self) {
+        self.progress.set(Progress::Unsent);
+        self.session.has_deadline.set(true);
+    }
+
+    pub(super) fn may_be_applied(&self) -> bool {
+        self.progress.get() != Progress::Unsent
+    }
+
+    pub(crate) fn is_answering(&self) -> bool {
+        self.progress.get() == Progress::Answering
+    }
+
+    pub(crate) fn has_waited(&self) -> bool {
+        self.has_waited.get()
+    }
+
+    /// Counts and measures a wait.
+    pub(super) async fn wait<T>(&self, waiting: impl Future<Output = T>) -> T {
+        if !self.has_waited.replace(true) {
+            increment(&self.settings.state.counters.waits);
+        }
+        let start = Instant::now();
+        let result = waiting.await;
+        self.update_record(|record| record.waited += start.elapsed());
+        result
+    }
+
+    /// Counts the answer that the client gets.
+    pub(crate) fn begin_answer(&self, status: StatusCode) {
+        self.progress.set(Progress::Answering);
+        self.session.has_deadline.set(false);
+        self.settings.state.counters.count_answer(status);
+        self.update_record(|record| record.status = Some(status));
+    }
+
+    /// Counts an answer of `lb` itself, and returns it.
+    pub(crate) fn begin_own_answer(&self, error: OwnError) -> Explained {
+        let explained = self.explain(error);
+        self.take_lease();
+        self.begin_answer(error.status);
+        increment(&self.settings.state.counters.errors);
+        self.update_record(|record| record.error = Some(error.name));
+        explained
+    }
+
+    pub(crate) fn explain(&self, error: OwnError) -> Explained {
+        Explained {
+            error,
+            may_be_applied: self.may_be_applied(),
+        }
+    }
+
+    /// Is ready when the request must end, because the connections of its target were reset.
+    pub(crate) fn poll_cut_off(&self, context: &mut Context<'_>) -> Poll<()> {
+        let Some(time) = self.with_lease(|lease| lease.time_after_reset()).flatten() else {
+            return Poll::Pending;
+        };
+        let mut last_time = self.last_time.borrow_mut();
+        let expired = last_time
+            .get_or_insert_with(|| Box::pin(sleep(time)))
+            .as_mut()
+            .poll(context);
+        expired.map(|()| _ = self.with_lease(|lease| lease.count_cut_off()))
+    }
+
+    fn update_record(&self, update: impl FnOnce(&mut Record)) {
+        if let Some(record) = self.record.borrow_mut().as_deref_mut() {
+            update(record);
+        }
+    }
+}
+
+impl Drop for Request<'_> {
+    fn drop(&mut self) {
+        self.take_lease();
+        self.session.activity.set(Activity::Idle);
+        self.session.has_deadline.set(false);
+        if let Some(mut record) = self.record.take() {
+            record.duration = self.started.elapsed();
+            self.session.thread.shared.balancer.log(*record);
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! The part of the configuration that requests need.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use lb_api::RequestCounts;
+use lb_common::wire::proxy_header::Version;
+use lb_config::{Config, ForwardedFor, Mode, Pool, Route, Service, ServiceName};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::RequestCounters;
+use crate::decision::Paths;
+use crate::decision::repeat::Budget;
+use crate::decision::search::Rules;
+
+/// The services in the mode `http`, by their address and port.
+#[derive(Default)]
+pub(crate) struct Services(HashMap<SocketAddr, Settings>);
+
+/// The settings of one listener.
+#[derive(Clone)]
+pub(crate) struct Settings {
+    name: ServiceName,
+    /// The address under which the tables have the targets for reads.
+    pub(crate) reads: SocketAddr,
+    pub(crate) rules: Rules,
+    pub(crate) paths: Paths,
+    forwarded_for: ForwardedFor,
+    forwarded_for_except: Vec<IpNet>,
+    pub(crate) send_proxy: Option<Version>,
+    pub(crate) answer_timeout: Option<Duration>,
+    pub(crate) idle_timeout: Duration,
+    /// `HOST:PORT` of each server, by its address and by its name, in lower case. A redirect to one of
+    /// them is a refusal, so this is empty without `redirect_is_refusal`.
+    pub(crate) authorities: HashSet<String>,
+    pub(crate) state: Arc<State>,
+}
+
+impl Settings {
+    /// Returns the rule for the requests of this client.
+    pub(crate) fn forwarded_for(&self, client: IpAddr) -> ForwardedFor {
+        let mut exceptions = self.forwarded_for_except.iter();
+        match exceptions.any(|network| network.contains(&client)) {
+            true => ForwardedFor::Off,
+            false => self.forwarded_for,
+        }
+    }
+}
+
+/// What the listeners of a service share, and a reload keeps.
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) counters: RequestCounters,
+    pub(crate) budget: Budget,
+    /// The last client that has begun a TLS handshake.
+    pub(crate) tls_client: Mutex<Option<(IpAddr, Instant)>>,
+    /// Closes the connection that has been idle for the longest time. Servers close idle connections
+    /// after seconds, so limits that suit them leave no room for clients that stay for `idle_timeout`.
+    pub(crate) needs_room: Arc<Notify>,
+}
+
+impl Services {
+    pub(crate) fn new(config: &Config, previous: &Self) -> Self {
+        let mut states = previous.states();
+        let services = config
+            .listening_services()
+            .filter(|it| it.mode == Mode::Http);
+        let services = services.filter_map(|service| {
+            let (name, pool) = (
+                service.name.without_address(),
+                config.pools.get(&service.pool)?,
+            );
+            let reads = config.reads_of(service).unwrap_or(service);
+            let settings = Settings {
+                state: Arc::clone(states.entry(name.clone()).or_default()),
+                name,
+                reads: reads.listen,
+                rules: Rules {
+                    retries: service.retries,
+                    queue_timeout: service.queue_timeout,
+                    has_roles: pool.role.is_some(),
+                    has_reads: reads.listen != service.listen,
+                    reads_fall_back: reads.route != Route::Replicas,
+                },
+                paths: Paths::new(&service.read_paths, &service.write_paths),
+                forwarded_for: service.forwarded_for,
+                forwarded_for_except: service.forwarded_for_except.clone(),
+                send_proxy: pool.send_proxy.map(Into::into),
+                answer_timeout: service.answer_timeout,
+                idle_timeout: service.idle_timeout,
+                authorities: match service.redirect_is_refusal {
+                    true => authorities(service, pool),
+                    false => HashSet::new(),
+                },
+            };
+            Some((service.listen, settings))
+        });
+        Self(services.collect())
+    }
+
+    pub(crate) fn get(&self, listen: SocketAddr) -> Option<&Settings> {
+        self.0.get(&listen)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (SocketAddr, &Settings)> {
+        self.0.iter().map(|(&listen, settings)| (listen, settings))
+    }
+
+    fn states(&self) -> BTreeMap<ServiceName, Arc<State>> {
+        self.0
+            .values()
+            .map(|it| (it.name.clone(), Arc::clone(&it.state)))
+            .collect()
+    }
+
+    pub(crate) fn counts(&self) -> BTreeMap<ServiceName, RequestCounts> {
+        let states = self.states().into_iter();
+        states
+            .map(|(name, state)| (name, state.counters.read()))
+            .collect()
+    }
+
+    pub(crate) fn tls_clients(&self, within: Duration) -> Vec<(ServiceName, IpAddr)> {
+        let clients = self.states().into_iter().filter_map(|(name, state)| {
+            let (client, time) = (*state.tls_client.lock())?;
+            (time.elapsed() < within).then_some((name, client))
+        });
+        clients.collect()
+    }
+}
+
+fn authorities(service: &Service, pool: &Pool) -> HashSet<String> {
+    let mut all = HashSet::new();
+    for server in &pool.servers {
+        let address = service.server_address(server.address);
+        all.insert(address.to_string());
+        let names = server.host.iter().map(|host| host.name());
+        all.extend(names.map(|name| format!("{name}:{}", address.port()).to_ascii_lowercase()));
+    }
+    all
+}

@@ -1,0 +1,214 @@
+//! The interface for the proxy.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lb_api::RequestCounts;
+use lb_config::{Config, Mode, ServiceName};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::Listener;
+use super::worker::{Worker, Workers};
+use crate::request::{Activity, FINISH_TIME, Order, Stage, Thread};
+use crate::service::{Balancer, Client, OpenRequest, Services, Shared};
+
+/// Controls the threads for the services in the mode `http`.
+pub struct HttpProxy {
+    shared: Arc<Shared>,
+    workers: Arc<Workers>,
+    services: Mutex<Arc<Services>>,
+}
+
+impl HttpProxy {
+    /// Returns a proxy without services or threads.
+    pub fn new(balancer: impl Balancer + 'static) -> Self {
+        Self {
+            shared: Arc::new(Shared::new(Box::new(balancer))),
+            workers: Arc::default(),
+            services: Mutex::default(),
+        }
+    }
+
+    /// Starts this many threads, if `config` is the first one that needs them.
+    ///
+    /// # Errors
+    /// A thread cannot be started.
+    pub fn prepare(&self, config: &Config, threads: usize) -> io::Result<()> {
+        if !self.is_started() && config.services.values().any(|it| it.mode == Mode::Http) {
+            self.workers.start(threads, &self.shared)?;
+        }
+        Ok(())
+    }
+
+    /// Returns true if a configuration has had a service in this mode.
+    pub fn is_started(&self) -> bool {
+        !self.workers.all().is_empty()
+    }
+
+    /// Applies a configuration to the next requests. The connections of other services are closed after
+    /// their last answer.
+    pub fn configure(&self, config: &Config) {
+        self.shared.limit_memory(config.limits.http_memory);
+        let mut services = self.services.lock();
+        *services = Arc::new(Services::new(config, &services));
+        for worker in self.workers.all() {
+            worker.configure(Arc::clone(&services));
+        }
+    }
+
+    /// Accepts from exactly these listeners.
+    pub fn listen(&self, listeners: Vec<Listener>) {
+        if let Some(first) = self.workers.all().first() {
+            first.listen(listeners);
+        }
+    }
+
+    /// Serves a connection that the proxy has accepted or inherited.
+    pub fn serve(&self, client: Client) {
+        self.workers.distribute(client);
+    }
+
+    /// Makes all running requests look at their [`Lease`].
+    pub fn review(&self) {
+        for worker in self.workers.all() {
+            worker.run(|thread| {
+                thread.for_each_session(|session| {
+                    if let Activity::Running(_) = session.activity.get() {
+                        session.wake();
+                    }
+                });
+            });
+        }
+    }
+
+    /// Returns the number of the clients' connections.
+    pub fn connection_count(&self) -> usize {
+        self.workers.all().iter().map(Worker::connections).sum()
+    }
+
+    /// Returns the counters of each service.
+    pub fn counts(&self) -> BTreeMap<ServiceName, RequestCounts> {
+        self.services.lock().counts()
+    }
+
+    /// Returns the services at which a TLS handshake has arrived within this time, each with its client.
+    pub fn tls_clients(&self, within: Duration) -> Vec<(ServiceName, IpAddr)> {
+        self.services.lock().tls_clients(within)
+    }
+
+    /// Runs `work` in each thread, and waits for the results.
+    fn visit<T: Send + 'static>(
+        &self,
+        work: impl Fn(&Thread) -> Vec<T> + Clone + Send + 'static,
+    ) -> Vec<T> {
+        let (sender, results) = std::sync::mpsc::channel();
+        for worker in self.workers.all() {
+            let (sender, work) = (sender.clone(), work.clone());
+            worker.run(move |thread| drop(sender.send(work(thread))));
+        }
+        drop(sender);
+        results.into_iter().flatten().collect()
+    }
+
+    /// Returns the requests that have a server.
+    pub fn requests(&self) -> Vec<OpenRequest> {
+        self.visit(|thread| thread.map_sessions(|session| session.open_request.get()))
+    }
+
+    /// Ends the requests for which `matches` is true, and returns them. In HTTP/1, that resets their
+    /// connections.
+    pub fn reset_matching(
+        &self,
+        matches: impl Fn(&OpenRequest) -> bool + Clone + Send + 'static,
+    ) -> Vec<OpenRequest> {
+        self.visit(move |thread| {
+            thread.map_sessions(|session| {
+                let request = session.open_request.get().filter(&matches)?;
+                session.give(Order::Reset);
+                Some(request)
+            })
+        })
+    }
+
+    /// Returns the number of connections that end if the VIPs move to a peer.
+    pub fn connections_at_vips(&self) -> usize {
+        self.visit(|thread| thread.map_sessions(|session| session.vip))
+            .len()
+    }
+
+    /// Resets the connections at an address that has left this host. Returns their number.
+    pub fn reset_at(&self, address: IpAddr) -> usize {
+        let reset = move |thread: &Thread| {
+            thread.map_sessions(|it| (it.vip == Some(address)).then(|| it.give(Order::Reset)))
+        };
+        self.visit(reset).len()
+    }
+
+    /// Must be awaited before [`Self::stop`], while checks and plans go on. Gives each running request
+    /// five seconds, during which new requests are served. Then leaves new requests unread, sends
+    /// GOAWAY in HTTP/2, and lets the requests of the meantime finish.
+    pub async fn finish_requests(&self) {
+        let stop = Instant::now();
+        self.wait_for_requests(move |started| started <= stop && stop.elapsed() < FINISH_TIME)
+            .await;
+        for worker in self.workers.all() {
+            worker.run(|thread| thread.enter(Stage::Holding));
+        }
+        self.wait_for_requests(|started| started.elapsed() < FINISH_TIME)
+            .await;
+    }
+
+    /// Waits until `is_awaited` is false for the start of each running request.
+    async fn wait_for_requests(
+        &self,
+        is_awaited: impl Fn(Instant) -> bool + Copy + Send + 'static,
+    ) {
+        for worker in self.workers.all() {
+            loop {
+                let (sender, has_request) = oneshot::channel();
+                worker.run(move |thread| {
+                    let _ =
+                        sender.send(thread.has_session(|session| match session.activity.get() {
+                            Activity::Running(since) | Activity::Multiplexed(Some(since)) => {
+                                is_awaited(since)
+                            }
+                            Activity::Idle | Activity::Multiplexed(None) | Activity::Ending => {
+                                false
+                            }
+                        }));
+                });
+                if has_request.await != Ok(true) {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        }
+    }
+
+    /// Ends the running requests and the threads. Returns the connections that are between two requests.
+    pub fn stop(&self) -> Vec<Client> {
+        // The first thread must not give a connection to one that has ended.
+        self.listen(Vec::new());
+        self.visit(|_| Vec::<()>::new());
+        let stopping: Vec<_> = self.workers.all().iter().map(Worker::stop).collect();
+        stopping.into_iter().flatten().collect()
+    }
+
+    /// Closes an idle client of the service at `listen`, and the idle connections to servers, so that the next
+    /// client finds room.
+    pub fn make_room(&self, listen: SocketAddr) {
+        self.shared.descriptors.reclaim();
+        if let Some(settings) = self.services.lock().get(listen) {
+            settings.state.needs_room.notify_one();
+        }
+    }
+
+    /// Returns true if the service at `listen` is in this mode.
+    pub fn has_service(&self, listen: SocketAddr) -> bool {
+        self.is_started() && self.services.lock().get(listen).is_some()
+    }
+}
