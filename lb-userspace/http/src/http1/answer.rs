@@ -7,7 +7,7 @@ use super::pass;
 use crate::decision::{Failure, Reuse};
 use crate::message::{AnswerHead, Invalid};
 use crate::request::{ERROR_BODY_MAX, Request};
-use crate::transport::{READ_MAX, ServerSocket};
+use crate::transport::ServerSocket;
 
 /// The most that the framing of a chunk adds to its data.
 const FRAMING_MAX: usize = 20;
@@ -91,7 +91,7 @@ impl Answer {
         request: &Request<'_>,
         may_end: bool,
     ) -> Poll<Result<(), Cut>> {
-        let (body, unused) = (&mut self.head.body, &mut self.input);
+        let (body, unused, limit) = (&mut self.head.body, &mut self.input, client.read_limit());
         let take = |new: &[u8]| {
             request.count_received(new.len());
             if new.is_empty() {
@@ -108,7 +108,7 @@ impl Answer {
         };
         let socket = &self.server.as_ref().ok_or(Cut)?.socket;
         socket
-            .poll_receive(context, READ_MAX, take)
+            .poll_receive(context, limit, take)
             .map(|it| it.unwrap_or(Err(Cut)))
     }
 

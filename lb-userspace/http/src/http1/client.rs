@@ -7,10 +7,13 @@ use std::time::Instant;
 
 use crate::request::Session;
 use crate::service::Holding;
-use crate::transport::Socket;
+use crate::transport::{READ_MAX, Socket};
 
 /// Fewer bytes belong to the fixed cost of a connection.
 const HOLDING_FLOOR: usize = 8 << 10;
+
+/// With such reads, the default budget has room for 10,000 slow transfers.
+const SMALL_READ: usize = 16 << 10;
 
 pub(super) struct Client<'a> {
     pub(super) session: &'a Session,
@@ -32,7 +35,7 @@ impl<'a> Client<'a> {
         input: &'a mut Vec<u8>,
         last_spoken: &'a Cell<Instant>,
     ) -> Self {
-        let holding = Holding::new(&session.thread.shared.memory, HOLDING_FLOOR);
+        let holding = Holding::new(&session.thread.shared.held, HOLDING_FLOOR);
         Self {
             session,
             socket,
@@ -41,6 +44,14 @@ impl<'a> Client<'a> {
             sent: 0,
             last_spoken,
             holding,
+        }
+    }
+
+    /// Returns the most that one read of a body may take. A slower end makes `lb` hold that much.
+    pub(super) fn read_limit(&self) -> usize {
+        match self.session.thread.shared.held.is_scarce() {
+            true => SMALL_READ,
+            false => READ_MAX,
         }
     }
 

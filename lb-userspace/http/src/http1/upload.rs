@@ -11,7 +11,7 @@ use super::pass;
 use crate::message::{Invalid, RequestHead};
 use crate::request::{COPY_MAX, Request};
 use crate::service::Reservation;
-use crate::transport::{READ_MAX, Socket};
+use crate::transport::Socket;
 
 /// How long a body waits for the server's `100 Continue`. curl waits as long.
 const CONTINUE_TIME: Duration = Duration::from_secs(1);
@@ -160,14 +160,14 @@ impl<'a> Upload<'a> {
             return Ok(false);
         }
         pass(body, client.input, &[], bytes)?;
-        let is_complete = body.is_complete();
+        let (is_complete, limit) = (body.is_complete(), client.read_limit());
         let take = |new: &[u8]| match new {
             [] => Err(Invalid::Malformed),
             _ => pass(body, client.input, new, bytes),
         };
         let mut has_read = false;
         if !is_complete
-            && let Poll::Ready(result) = client.socket.poll_receive(context, READ_MAX, take)
+            && let Poll::Ready(result) = client.socket.poll_receive(context, limit, take)
         {
             result.unwrap_or(Err(Invalid::Malformed))?;
             has_read = true;
@@ -179,9 +179,9 @@ impl<'a> Upload<'a> {
             request.is_uploading.set(false);
             self.timer = request.has_waited().then(|| Box::pin(sleep(FIN_TIME)));
         }
-        let (length, is_small) = (bytes.len(), body.least_length() <= COPY_MAX);
+        let (size, is_small) = (bytes.capacity(), body.least_length() <= COPY_MAX);
         self.copy
-            .take_if(|copy| !is_small || length > FREE_COPY && !copy.grow_to(length));
+            .take_if(|copy| !is_small || size > FREE_COPY && !copy.grow_to(size));
         Ok(has_read)
     }
 
@@ -195,10 +195,15 @@ impl<'a> Upload<'a> {
     /// Drops the body so far, if the server has got it and there is no copy.
     fn drop_sent(&mut self) {
         if self.copy.is_none() && self.sent > self.head_length && self.unsent().is_empty() {
+            // The next part is likely to be as large as this one.
+            let needed = match self.head.body.is_complete() {
+                true => self.head_length,
+                false => self.sent,
+            };
             self.head.bytes.truncate(self.head_length);
             (self.sent, self.is_whole) = (self.head_length, false);
-            if self.head.body.is_complete() && self.head.bytes.capacity() > FREE_COPY {
-                self.head.bytes.shrink_to_fit();
+            if self.head.bytes.capacity() > FREE_COPY.max(2 * needed) {
+                self.head.bytes.shrink_to(needed);
             }
         }
     }

@@ -154,7 +154,7 @@ impl<'a> Call<'a> {
         let body = &mut answer.body;
         body.gather(context);
         self.kept_size
-            .set(body.waiting() + size_of_fields(&answer.head.headers));
+            .set(body.size() + size_of_fields(&answer.head.headers));
         match body.ending {
             _ if body.waiting() > ERROR_BODY_MAX => Poll::Ready(Ok(None)),
             Some(Ok(_)) => Poll::Ready(Ok(Some(body.to_vec()))),

@@ -194,7 +194,8 @@ impl Channels {
             return Ok(channel);
         }
         let socket = ServerSocket::connect(shared, server, header).await?;
-        let channel = Channel::open(socket, Rc::clone(&self.windows)).await?;
+        // The future is large, and each stream that waits for its turn would have room for it.
+        let channel = Box::pin(Channel::open(socket, Rc::clone(&self.windows))).await?;
         let mut all = self.all.borrow_mut();
         all.retain(|it| it.strong_count() > 0);
         all.push(Rc::downgrade(&channel));

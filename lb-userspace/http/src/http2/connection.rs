@@ -15,7 +15,7 @@ use tokio::time::{Sleep, sleep, timeout};
 use tracing::debug;
 
 use super::channel::Channels;
-use super::pipe::Part;
+use super::pipe::{Leftovers, Part};
 use super::stream::{self, FIXED_COST};
 use super::windows::{CONNECTION_WINDOW, STREAMS_MAX};
 use crate::message::HEAD_MAX;
@@ -27,6 +27,15 @@ use crate::transport::{ClientStream, Socket};
 /// can start work at a server, although it does not count as open (CVE-2023-44487).
 const CANCELS_MAX: u32 = STREAMS_MAX;
 const CANCEL_PERIOD: Duration = Duration::from_secs(1);
+
+/// The most streams that a connection starts in one turn. Their memory only counts once their tasks have run.
+const ACCEPTS_MAX: usize = 64;
+
+/// The tables of h2 never shrink. They keep this size for each stream that a connection has had at one time.
+const TABLE_COST: usize = 2 << 10;
+
+/// The tables for so many streams belong to the fixed cost of a connection.
+const FREE_TABLES: usize = 100;
 
 /// How long a connection without streams waits for the client to confirm a GOAWAY. The gRPC library for C
 /// and Python reads from an idle connection only every 5 s.
@@ -40,6 +49,7 @@ struct Streams {
     cancels: Cell<(Instant, u32)>,
     /// The streams that have ended since the client has last taken all bytes. h2 may still have their heads.
     unwritten: Cell<u32>,
+    leftovers: Leftovers,
 }
 
 /// What a connection does.
@@ -63,6 +73,10 @@ struct Connection<'a> {
     /// The window of a stream, as the client knows it.
     window: u32,
     holding: Holding<'a>,
+    /// The streams that it has started since h2 has last had no new one.
+    burst: usize,
+    /// The most streams that h2 has had at one time.
+    peak: usize,
 }
 
 /// Serves the streams of a connection until it ends. `pending` has the bytes that were already read.
@@ -93,11 +107,14 @@ pub(crate) async fn serve(session: &Rc<Session>, socket: &Socket, pending: Vec<u
             channels,
             cancels: Cell::new((Instant::now(), 0)),
             unwritten: Cell::new(0),
+            leftovers: Leftovers::default(),
         }),
         state: State::Open,
         idleness: Idleness::new(),
         window,
-        holding: Holding::new(&session.thread.shared.memory, FIXED_COST),
+        holding: Holding::new(&session.thread.shared.held, FIXED_COST),
+        burst: 0,
+        peak: 0,
     };
     poll_fn(|context| connection.poll(context)).await
 }
@@ -142,8 +159,13 @@ impl Connection<'_> {
 
     /// Starts the new streams. Is ready when the connection has ended.
     fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        loop {
-            match std::task::ready!(self.h2.poll_accept(context)) {
+        for _ in 0..ACCEPTS_MAX {
+            let Poll::Ready(next) = self.h2.poll_accept(context) else {
+                self.peak = self.peak.max(std::mem::take(&mut self.burst));
+                return Poll::Pending;
+            };
+            self.burst += 1;
+            match next {
                 Some(Ok((request, respond))) => self.streams.accept(request, respond),
                 Some(Err(error)) => {
                     let client = self.session.addresses.get().client;
@@ -153,6 +175,8 @@ impl Connection<'_> {
                 None => return Poll::Ready(()),
             }
         }
+        context.waker().wake_by_ref();
+        Poll::Pending
     }
 
     fn account(&mut self) {
@@ -164,7 +188,15 @@ impl Connection<'_> {
                 0
             }
         });
-        let bytes = unwritten.get() as usize * FIXED_COST;
+        let ended = self.streams.leftovers.count().max(unwritten.get() as usize);
+        let open = Rc::strong_count(&self.streams) - 1;
+        self.peak = self.peak.max(open).min(STREAMS_MAX as usize);
+        // Only a connection without streams can end for its tables without failing a request.
+        let tables = match open {
+            0 => self.peak.saturating_sub(FREE_TABLES),
+            _ => 0,
+        };
+        let bytes = (ended * FIXED_COST).max(tables * TABLE_COST);
         self.session
             .hold(&mut self.holding, bytes, self.socket.progress());
     }
@@ -193,7 +225,8 @@ impl Streams {
         // The future is large, and tokio would copy it several times.
         spawn_local(Box::pin(async move {
             let session = streams.connection.start_stream().await;
-            match stream::serve(&session, &streams.channels, request, respond).await {
+            let (channels, leftovers) = (&streams.channels, &streams.leftovers);
+            match stream::serve(&session, channels, leftovers, request, respond).await {
                 Ok(()) => streams.unwritten.update(|it| it.saturating_add(1)),
                 Err(_) => streams.count_cancel(),
             }

@@ -35,6 +35,22 @@ struct Backlog {
     bytes: Cell<usize>,
     /// The task that waits until there are none.
     task: Cell<Option<Waker>>,
+    /// Its share of [`Leftovers`], once that task has ended.
+    leftover: Cell<Option<Rc<()>>>,
+}
+
+/// Counts the streams of a connection whose tasks have ended, and of which h2 still has a part.
+#[derive(Default)]
+pub(super) struct Leftovers(Rc<()>);
+
+impl Leftovers {
+    pub(super) fn add(&self, pipe: &Pipe) {
+        pipe.backlog.leftover.set(Some(Rc::clone(&self.0)));
+    }
+
+    pub(super) fn count(&self) -> usize {
+        Rc::strong_count(&self.0) - 1
+    }
 }
 
 /// A part of a body. h2 drops it when it is written, and tells that in no other way.

@@ -58,22 +58,26 @@ impl Received {
 
     fn add(&mut self, data: Bytes) {
         self.waiting += data.len();
-        let is_small = data.len() < SMALL_PART;
-        if !self.joined.is_empty() && (!is_small || self.joined.len() >= SMALL_PART) {
-            // This drops the spare capacity.
-            self.parts
-                .push_back(std::mem::take(&mut self.joined).into_boxed_slice().into());
+        if self.joined.len() + data.len() > SMALL_PART
+            && let Some(part) = self.take_joined()
+        {
+            self.parts.push_back(part);
         }
-        match is_small {
+        match data.len() <= SMALL_PART {
             true => self.joined.extend_from_slice(&data),
             false => self.parts.push_back(data),
         }
     }
 
+    /// Returns the joined parts without their spare capacity.
+    fn take_joined(&mut self) -> Option<Bytes> {
+        (!self.joined.is_empty())
+            .then(|| std::mem::take(&mut self.joined).into_boxed_slice().into())
+    }
+
     /// Returns the next part. It counts against the window until [`Self::release`].
     pub(super) fn take(&mut self) -> Option<Bytes> {
-        let joined = || (!self.joined.is_empty()).then(|| std::mem::take(&mut self.joined).into());
-        let part: Bytes = self.parts.pop_front().or_else(joined)?;
+        let part = self.parts.pop_front().or_else(|| self.take_joined())?;
         self.waiting -= part.len();
         self.taken += part.len();
         Some(part)
@@ -90,6 +94,11 @@ impl Received {
 
     pub(super) const fn waiting(&self) -> usize {
         self.waiting
+    }
+
+    /// Returns the memory of the bytes that wait.
+    pub(super) const fn size(&self) -> usize {
+        self.waiting + self.joined.capacity() - self.joined.len()
     }
 
     /// Returns true for an answer that has ended with its head.

@@ -15,7 +15,7 @@ use tokio::time::{Sleep, sleep_until};
 
 use super::call::{Answer, Call};
 use super::channel::Channels;
-use super::pipe::{Break, Part, Pipe};
+use super::pipe::{Break, Leftovers, Part, Pipe};
 use super::size_of_fields;
 use super::upload::Upload;
 use crate::message::{OwnError, forwarded_for, grpc};
@@ -48,6 +48,7 @@ struct Stream<'a> {
 pub(super) async fn serve(
     session: &Session,
     channels: &Channels,
+    leftovers: &Leftovers,
     request: http::Request<RecvStream>,
     respond: SendResponse<Part>,
 ) -> Result<(), Cancelled> {
@@ -56,8 +57,7 @@ pub(super) async fn serve(
         session,
         respond,
         is_call: grpc::is_call(&head.headers),
-        holdings: [&shared.memory, &channels.windows.held]
-            .map(|it| Holding::new(it, HOLDING_FLOOR)),
+        holdings: [&shared.held, &channels.windows.held].map(|it| Holding::new(it, HOLDING_FLOOR)),
         time_limit: TimeLimit::new(FINISH_TIME),
     };
     let request = Request::start(session, &head.method, head.uri.path().as_bytes(), false);
@@ -69,7 +69,7 @@ pub(super) async fn serve(
     let upload = || {
         Upload::new(
             body,
-            Reservation::new(&shared.copies),
+            [&shared.copies, &channels.windows.copies].map(Reservation::new),
             rule == ForwardedFor::Replace,
         )
     };
@@ -81,7 +81,7 @@ pub(super) async fn serve(
         channels,
         kept_size: Cell::new(0),
     };
-    let mut memory = Reservation::new(&shared.memory);
+    let mut memory = Reservation::new(&shared.streams);
     let answer = if call.head.method == Method::CONNECT {
         Err(OwnError::CONNECT)
     } else if call.head.headers.get_all(HOST).iter().nth(1).is_some() {
@@ -97,8 +97,11 @@ pub(super) async fn serve(
     };
     call.with_upload(Upload::detach);
     drop((call, request));
-    if let Some(pipe) = pipe {
-        stream.flush(pipe).await;
+    match pipe {
+        Some(pipe) if pipe.unsent() >= HOLDING_FLOOR => stream.flush(pipe).await,
+        // The connection accounts for a small rest, also for the error of a stream that has got no memory.
+        Some(pipe) => leftovers.add(&pipe),
+        None => {}
     }
     Ok(())
 }
@@ -224,7 +227,7 @@ impl Stream<'_> {
             let (unsent, progress) = download
                 .as_ref()
                 .map_or((0, 0), |it| (it.unsent(), it.progress()));
-            self.account(upload, (body.waiting() + unsent, progress));
+            self.account(upload, (body.size() + unsent, progress));
             self.time_limit.enforce(request, context);
             if self.session.must_stop() {
                 return Poll::Ready(Err(Break::Sender(None)));

@@ -17,8 +17,8 @@ pub(super) struct Upload<'a> {
     body: Received,
     /// The stream of the present attempt, while its server takes the body.
     pipe: Option<Pipe>,
-    /// All that was taken from `body`, unless that is too much.
-    copy: Option<(Vec<u8>, Reservation<'a>)>,
+    /// All that was taken from `body`, unless that is too much for the agent or for the client's connection.
+    copy: Option<(Vec<u8>, [Reservation<'a>; 2])>,
     taken: usize,
     /// Some servers add the trailers to the headers.
     removes_forwarded_for: bool,
@@ -27,7 +27,7 @@ pub(super) struct Upload<'a> {
 impl<'a> Upload<'a> {
     pub(super) const fn new(
         body: RecvStream,
-        copy: Reservation<'a>,
+        copy: [Reservation<'a>; 2],
         removes_forwarded_for: bool,
     ) -> Self {
         Self {
@@ -75,7 +75,7 @@ impl<'a> Upload<'a> {
             .pipe
             .as_ref()
             .map_or((0, 0), |it| (it.unsent(), it.progress()));
-        (self.body.waiting() + unsent, progress)
+        (self.body.size() + unsent, progress)
     }
 
     /// Begins the body of an attempt, with the copy.
@@ -119,11 +119,11 @@ impl<'a> Upload<'a> {
         let sent = pipe.drive(context, &mut self.body, |part| {
             request.count_sent(part.len());
             self.taken += part.len();
-            self.copy
-                .take_if(|(_, memory)| self.taken as u64 > COPY_MAX || !memory.grow_to(self.taken));
-            self.copy
-                .iter_mut()
-                .for_each(|(copy, _)| copy.extend_from_slice(part));
+            self.copy.take_if(|(copy, memory)| {
+                copy.extend_from_slice(part);
+                let fits = |it: &mut Reservation<'_>| it.grow_to(copy.capacity());
+                self.taken as u64 > COPY_MAX || !memory.iter_mut().all(fits)
+            });
         });
         request.is_uploading.set(!pipe.has_ended());
         match sent {

@@ -11,21 +11,24 @@ use crate::service::Budget;
 pub(super) const STREAMS_MAX: u32 = 1000;
 
 const WIDE: u32 = 256 << 10;
-const NARROW: u32 = 32 << 10;
+const NARROW: u32 = 24 << 10;
 
 /// The windows are narrow from when the streams hold the first size, until they hold less than the second.
 const NARROW_FROM: usize = 8 << 20;
 const WIDE_BELOW: usize = 2 << 20;
 
 /// It has room for all narrow windows, and for what was sent before they became narrow.
-pub(super) const CONNECTION_WINDOW: u32 = 48 << 20;
+pub(super) const CONNECTION_WINDOW: u32 = 40 << 20;
 
-/// What the streams of a client may hold in both directions. With their fixed cost, that is below 64 MiB.
-const HELD_MAX: usize = 52 << 20;
+/// What the streams of a client may hold in both directions, and in the copies of their bodies. With their
+/// fixed cost and the gaps between the allocator's blocks, that is below 64 MiB.
+const HELD_MAX: usize = 42 << 20;
+const COPIES_MAX: usize = 8 << 20;
 
 pub(super) struct Windows {
     /// The bytes that wait for a slower end.
     pub(super) held: Budget,
+    pub(super) copies: Budget,
     size: Cell<u32>,
 }
 
@@ -33,6 +36,7 @@ impl Windows {
     pub(super) fn new() -> Self {
         Self {
             held: Budget::new(HELD_MAX),
+            copies: Budget::new(COPIES_MAX),
             size: Cell::new(WIDE),
         }
     }

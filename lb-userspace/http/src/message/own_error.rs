@@ -60,7 +60,7 @@ impl OwnError {
     pub(crate) const NO_MEMORY: Self = Self::new(
         StatusCode::SERVICE_UNAVAILABLE,
         "connection_limit_reached",
-        "stalled requests have used up the memory that lb may take for them",
+        "other requests have used up limits.http_memory",
     );
     pub(crate) const STOPPING: Self = Self::new(
         StatusCode::SERVICE_UNAVAILABLE,

@@ -63,17 +63,20 @@ impl Budget {
         self.used() > self.limit.load(Relaxed)
     }
 
-    /// Ends holdings until the limit is kept. Returns false if that is not enough.
-    fn make_room(&self, holders: &mut Holders) -> bool {
-        while self.is_exceeded() {
-            let Some((_, (bytes, alarm))) = holders.by_turn.pop_first() else {
-                return false;
-            };
+    /// Returns true if owners should take smaller parts, so that more of them fit.
+    pub(crate) fn is_scarce(&self) -> bool {
+        self.used() > self.limit.load(Relaxed) / 4
+    }
+
+    /// Ends holdings until the limit is kept.
+    fn make_room(&self, holders: &mut Holders) {
+        while self.is_exceeded()
+            && let Some((_, (bytes, alarm))) = holders.by_turn.pop_first()
+        {
             self.used.fetch_sub(bytes, Relaxed);
             alarm.is_raised.store(true, Relaxed);
             alarm.task.wake_by_ref();
         }
-        true
     }
 }
 
@@ -99,7 +102,7 @@ impl<'a> Reservation<'a> {
             return true;
         }
         budget.used.fetch_add(added, Relaxed);
-        let fits = !budget.is_exceeded() || budget.make_room(&mut budget.holders.lock());
+        let fits = !budget.is_exceeded();
         match fits {
             true => self.bytes = bytes,
             false => _ = budget.used.fetch_sub(added, Relaxed),
@@ -220,15 +223,12 @@ mod tests {
     }
 
     #[test]
-    fn a_reservation_ends_holdings_but_no_other_reservation() {
-        let (budget, [alarm]) = (Budget::new(100), alarms());
+    fn a_reservation_only_grows_within_the_limit() {
+        let budget = Budget::new(100);
         let [mut first, mut second] = [(); 2].map(|()| Reservation::new(&budget));
-        let mut holding = Holding::new(&budget, 0);
-        holding.set(50, 0, || Arc::clone(&alarm));
-        assert!(first.grow_to(50) && !alarm.is_raised());
-        assert!(second.grow_to(50) && alarm.is_raised());
+        assert!(first.grow_to(50) && second.grow_to(50));
         assert!(!second.grow_to(51));
-        drop((first, holding));
+        drop(first);
         assert_eq!(budget.used(), 50);
     }
 }

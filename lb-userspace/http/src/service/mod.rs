@@ -18,13 +18,12 @@ pub use record::Record;
 pub(crate) use settings::{Services, Settings};
 use tokio::sync::Notify;
 
-/// The copies of bodies get this fraction of `limits.http_memory`.
-const COPIES_FRACTION: usize = 8;
-
 pub(crate) struct Shared {
     pub(crate) balancer: Box<dyn Balancer>,
-    /// The memory for streams, and for the bytes that wait for a slower end.
-    pub(crate) memory: Budget,
+    /// The memory for the bytes that wait for a slower end.
+    pub(crate) held: Budget,
+    /// The memory for the tasks and heads of streams.
+    pub(crate) streams: Budget,
     /// The memory for the copies of bodies. Without a copy, a request is only sent once.
     pub(crate) copies: Budget,
     pub(crate) descriptors: Arc<Descriptors>,
@@ -36,16 +35,20 @@ impl Shared {
     pub(crate) fn new(balancer: Box<dyn Balancer>) -> Self {
         Self {
             balancer,
-            memory: Budget::new(0),
+            held: Budget::new(0),
+            streams: Budget::new(0),
             copies: Budget::new(0),
             descriptors: Arc::default(),
             room: Notify::new(),
         }
     }
 
+    /// Divides `limits.http_memory`, and leaves a fifth for the gaps between the allocator's blocks. The shares
+    /// are fixed, because the small blocks that streams have freed are of no use for large ones.
     pub(crate) fn limit_memory(&self, bytes: usize) {
-        self.copies.set_limit(bytes / COPIES_FRACTION);
-        self.memory.set_limit(bytes - bytes / COPIES_FRACTION);
+        self.copies.set_limit(bytes / 8);
+        self.held.set_limit(bytes / 3);
+        self.streams.set_limit(bytes / 3);
     }
 
     /// Returns a descriptor for a connection to a server, unless none is left.

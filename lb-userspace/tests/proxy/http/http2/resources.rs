@@ -1,9 +1,10 @@
 //! No client takes more than its share of memory and file descriptors, in either version.
 
 use rustix::net::sockopt;
+use socket2::{Domain, Socket, Type};
 
 use super::*;
-use crate::expect_reset;
+use crate::{expect_reset, with_timeouts};
 
 /// Starts an agent with the least memory for requests.
 fn cluster_with_little_memory() -> ([Server; 1], Agent) {
@@ -71,6 +72,44 @@ fn beyond_the_budget_the_stream_that_has_stalled_longest_is_cut() {
         let (mut response, _call, mut events) = streams.pop().unwrap();
         events.send_data(Bytes::new(), true).unwrap();
         assert_eq!(read_body(response.body_mut()).await.unwrap().len(), 1 << 19);
+    });
+}
+
+#[test]
+fn many_slow_downloads_get_smaller_parts_instead_of_resets() {
+    const LENGTH: usize = 400_000;
+    let (servers, agent) = cluster_with_little_memory();
+    let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {LENGTH}\r\n\r\n");
+    let answer = head + &"a".repeat(LENGTH);
+    let start = |_| {
+        // With small segments and a small window, the kernel takes little of the answer.
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        socket.set_tcp_mss(1000).unwrap();
+        socket.set_recv_buffer_size(16 << 10).unwrap();
+        socket.connect(&agent.address().into()).unwrap();
+        let client = with_timeouts(socket.into());
+        send(&client, GET);
+        let (_, server, _) = receive(&servers);
+        sockopt::set_socket_send_buffer_size(&server, LENGTH).unwrap();
+        send(&server, &answer);
+        client.peek(&mut [0]).unwrap();
+        (client, server)
+    };
+    let downloads = Vec::from_iter((0..200).map(start));
+    assert_eq!(expect_status(&downloads[0].0, 200), answer);
+}
+
+#[test]
+fn beyond_the_budget_a_new_stream_gets_an_error_and_the_others_go_on() {
+    let (servers, agent) = cluster_with_little_memory();
+    run(async {
+        let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
+        let value = "a".repeat(12_000);
+        let mut calls = Vec::from_iter((0..400).map(|_| client.call_with(READ, &[("a", &value)])));
+        let error = status(calls.pop().unwrap()).await;
+        assert!(error.contains("http_memory"), "{error}");
+        nodes.next().await.fail("0", "read");
+        assert_eq!(status(calls.remove(0)).await, "0 read");
     });
 }
 
