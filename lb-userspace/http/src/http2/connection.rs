@@ -190,6 +190,7 @@ impl Connection<'_> {
         });
         let ended = self.streams.leftovers.count().max(unwritten.get() as usize);
         let open = Rc::strong_count(&self.streams) - 1;
+        self.streams.channels.windows.streams.set(open as u32);
         self.peak = self.peak.max(open).min(STREAMS_MAX as usize);
         // Only a connection without streams can end for its tables without failing a request.
         let tables = match open {
