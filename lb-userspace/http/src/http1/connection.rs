@@ -12,10 +12,13 @@ use tokio::task::unconstrained;
 use tokio::time::{Sleep, sleep};
 
 use super::client::Client;
-use super::{HEAD_READ, consume, exchange, is_worth_parsing};
+use super::{consume, exchange, is_worth_parsing};
 use crate::message::{HEAD_MAX, OwnError, RequestHead, count_empty_lines};
 use crate::request::{End, HEAD_TIME, Idleness, Order, Request, Session};
 use crate::transport::Socket;
+
+/// The most that one read for a head takes. It limits what a request holds while it waits for a server.
+const HEAD_READ: usize = 16 << 10;
 
 /// A FIN does not show whether a client has given up, or still reads. If it follows the request within this
 /// time, it is taken for the end of the request.

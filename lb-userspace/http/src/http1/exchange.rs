@@ -8,12 +8,15 @@ use http::StatusCode;
 use super::answer::{Answer, Cut};
 use super::client::Client;
 use super::upload::Upload;
-use super::{HEAD_READ, consume, is_worth_parsing};
+use super::{consume, is_worth_parsing};
 use crate::decision::{Failure, Kind, Reuse};
 use crate::message::{ANSWER_HEAD_MAX, AnswerHead, OwnError, RequestHead};
 use crate::request::{Attempt, End, Outcome, Request, Sender, Upgraded, forward};
 use crate::service::Reservation;
 use crate::transport::{ServerSocket, Socket};
+
+/// The most that one read for the head of an answer takes. The body in it is copied once more than its rest.
+const FIRST_READ: usize = 64 << 10;
 
 struct Exchange<'a, 'b> {
     client: &'b mut Client<'a>,
@@ -183,7 +186,8 @@ impl Exchange<'_, '_> {
                 .drive(context, self.client, server, self.request)
                 .or(Err(NoHead::Client))?;
             ready!(self.client.poll_flush(context, false)).or(Err(NoHead::Client))?;
-            let length = ready!(server.poll_append(context, HEAD_READ, input));
+            let limit = self.client.read_limit().min(FIRST_READ);
+            let length = ready!(server.poll_append(context, limit, input));
             let mut new = length.ok().filter(|&it| it > 0).ok_or_else(closed)?;
             self.request.count_received(new);
             while new > 0

@@ -13,9 +13,6 @@ pub(crate) use connection::serve;
 
 use crate::message::{Body, Invalid};
 
-/// The most that one read for a head takes. It limits what a request holds while it waits for a server.
-const HEAD_READ: usize = 16 << 10;
-
 /// An empty buffer of at most this size is kept for the next message.
 const KEPT_BUFFER: usize = 512;
 

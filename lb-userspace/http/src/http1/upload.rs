@@ -1,5 +1,6 @@
 //! Sends a request to a server. The body is sent as it arrives, and a small one is kept for a repeat.
 
+use std::iter::once;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -25,6 +26,16 @@ const FIN_TIME: Duration = Duration::from_millis(1);
 /// A smaller copy belongs to the fixed cost of its connection.
 const FREE_COPY: usize = 4 << 10;
 
+/// A copy is kept in parts of at least this size. One growing block would be copied, and get new pages.
+const COPY_PART: usize = 32 << 10;
+
+/// What a repeat needs beside the bytes of the head.
+struct BodyCopy<'a> {
+    memory: Reservation<'a>,
+    /// Earlier values of these bytes, each of which begins with the head.
+    parts: Vec<Vec<u8>>,
+}
+
 pub(super) struct Upload<'a> {
     /// Its `bytes` also have the part of the body that is unsent, or kept for a repeat.
     pub(super) head: RequestHead,
@@ -32,9 +43,9 @@ pub(super) struct Upload<'a> {
     pub(super) has_body: bool,
     /// The bytes that the present server has got.
     sent: usize,
-    /// The memory for the copy. `None` once the bytes of the body are dropped as they are sent.
-    copy: Option<Reservation<'a>>,
-    /// False once a byte was dropped.
+    /// `None` once the bytes of the body are dropped as they are sent.
+    copy: Option<BodyCopy<'a>>,
+    /// True if the head's bytes have the body from its start.
     is_whole: bool,
     /// True once the client may send its body. Until then, a request of any size can be repeated.
     is_invited: bool,
@@ -47,13 +58,16 @@ pub(super) struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    pub(super) fn new(head: RequestHead, copy: Reservation<'a>) -> Self {
+    pub(super) fn new(head: RequestHead, memory: Reservation<'a>) -> Self {
         let has_body = !head.body.is_complete();
         Self {
             head_length: head.bytes.len(),
             has_body,
             sent: 0,
-            copy: Some(copy),
+            copy: Some(BodyCopy {
+                memory,
+                parts: Vec::new(),
+            }),
             is_whole: true,
             is_invited: !has_body || !head.expects_continue,
             has_continued: false,
@@ -66,10 +80,17 @@ impl<'a> Upload<'a> {
     /// Must be called before each attempt.
     pub(super) fn restart(&mut self) {
         (self.sent, self.is_rejected, self.timer) = (0, false, None);
+        if let Some(copy) = self.copy.as_mut().filter(|_| !self.is_whole) {
+            let (head, last) = self.head.bytes.split_at(self.head_length);
+            let earlier = copy.parts.iter().map(|part| &part[head.len()..]);
+            self.head.bytes = Vec::from_iter(once(head).chain(earlier).chain([last])).concat();
+            copy.parts.clear();
+            self.is_whole = true;
+        }
     }
 
     pub(super) const fn is_repeatable(&self) -> bool {
-        self.is_whole
+        self.is_whole || self.copy.is_some()
     }
 
     /// Returns true if the present server has got the whole request.
@@ -83,7 +104,7 @@ impl<'a> Upload<'a> {
 
     /// Returns the memory that it takes beside that of its copy.
     pub(super) fn size(&self) -> usize {
-        match self.copy.as_ref().map_or(0, Reservation::bytes) {
+        match self.copy.as_ref().map_or(0, |it| it.memory.bytes()) {
             0 => self.head.bytes.capacity(),
             _ => self.head_length,
         }
@@ -179,9 +200,10 @@ impl<'a> Upload<'a> {
             request.is_uploading.set(false);
             self.timer = request.has_waited().then(|| Box::pin(sleep(FIN_TIME)));
         }
-        let (size, is_small) = (bytes.capacity(), body.least_length() <= COPY_MAX);
-        self.copy
-            .take_if(|copy| !is_small || size > FREE_COPY && !copy.grow_to(size));
+        self.copy.take_if(|copy| {
+            let size = bytes.capacity() + copy.parts.iter().map(Vec::capacity).sum::<usize>();
+            body.least_length() > COPY_MAX || size > FREE_COPY && !copy.memory.grow_to(size)
+        });
         Ok(has_read)
     }
 
@@ -192,19 +214,27 @@ impl<'a> Upload<'a> {
         timer.is_some_and(|it| it.as_mut().poll(context).is_pending() || client.has_unnoticed_end())
     }
 
-    /// Drops the body so far, if the server has got it and there is no copy.
+    /// Removes the body so far from the head's bytes, if the server has got it.
     fn drop_sent(&mut self) {
-        if self.copy.is_none() && self.sent > self.head_length && self.unsent().is_empty() {
-            // The next part is likely to be as large as this one.
-            let needed = match self.head.body.is_complete() {
-                true => self.head_length,
-                false => self.sent,
-            };
-            self.head.bytes.truncate(self.head_length);
-            (self.sent, self.is_whole) = (self.head_length, false);
-            if self.head.bytes.capacity() > FREE_COPY.max(2 * needed) {
-                self.head.bytes.shrink_to(needed);
+        if self.sent <= self.head_length || !self.unsent().is_empty() {
+            return;
+        }
+        let (bytes, is_complete) = (&mut self.head.bytes, self.head.body.is_complete());
+        match &mut self.copy {
+            Some(_) if is_complete || self.sent < self.head_length + COPY_PART => return,
+            Some(copy) => {
+                let head = bytes[..self.head_length].to_vec();
+                copy.parts.push(std::mem::replace(bytes, head));
+            }
+            None => {
+                // The next part is likely to be as large as this one.
+                let needed = if is_complete { 0 } else { self.sent };
+                bytes.truncate(self.head_length);
+                if bytes.capacity() > FREE_COPY.max(2 * needed) {
+                    bytes.shrink_to(needed);
+                }
             }
         }
+        (self.sent, self.is_whole) = (self.head_length, false);
     }
 }
