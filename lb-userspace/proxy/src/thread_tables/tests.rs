@@ -235,7 +235,9 @@ fn rate(tests: &[&Test], work: &(impl Fn(&Test) + Sync)) -> f64 {
         while Instant::now() < end {
             arrived.fetch_add(1, Ordering::SeqCst);
             let all = threads * (turns.len() + 1);
-            while arrived.load(Ordering::SeqCst) < all && Instant::now() < end {}
+            while arrived.load(Ordering::SeqCst) < all && Instant::now() < end {
+                std::hint::spin_loop();
+            }
             let start = Instant::now();
             (0..CALLS).for_each(|_| work(test));
             turns.push((start, Instant::now()));

@@ -128,10 +128,9 @@ fn not_leader() -> String {
 }
 
 fn large_put(length: usize) -> String {
-    format!(
-        "PUT /kv HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{}",
-        "x".repeat(length)
-    )
+    // The letters show the order of the parts.
+    let body = String::from_iter(('a'..='w').cycle().take(length));
+    format!("PUT /kv HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}")
 }
 
 /// Returns the server of each request, which all use one connection.
