@@ -72,7 +72,7 @@ impl HttpProxy {
         self.workers.distribute(client);
     }
 
-    /// Makes all running requests look at their [`Lease`].
+    /// Makes all running requests look at their [`crate::Lease`].
     pub fn review(&self) {
         for worker in self.workers.all() {
             worker.run(|thread| {
