@@ -313,7 +313,7 @@ impl Status {
         Some(note(
             format!("{client} has begun a TLS handshake with {name}, which only reads plain HTTP."),
             format!(
-                "Let the client use http://. If the servers speak TLS, {ports}: at layer 4, lb passes TLS through."
+                "Let the client use http://, or give the service a certificate in `tls`. To pass TLS through to the servers at layer 4, {ports}."
             ),
             "guides/http.md",
         ))
@@ -538,7 +538,8 @@ fn names_in_pool(pool: &PoolStatus, servers: &[&ServerStatus]) -> String {
     format!("{} of {}", join_names(&servers), pool.name)
 }
 
-fn join_names(names: &[&str]) -> String {
+/// Joins the names: `n1`, `n1 and n2` or `n1, n2, n3 and 12 more`.
+pub fn join_names(names: &[&str]) -> String {
     let (shown, omitted) = names.split_at(names.len().min(NAMES_MAX));
     match (shown, omitted.len()) {
         ([name], 0) => (*name).to_owned(),

@@ -25,6 +25,7 @@ mod requests;
 pub mod sample;
 mod sessions;
 mod text;
+mod tls;
 mod trace;
 mod view;
 
@@ -37,7 +38,7 @@ pub use change::{
     PauseRequest, PauseResponse, ResumeRequest,
 };
 pub use checks::{CertificateStatus, CheckCause, CheckCode, CheckStats};
-pub use concern::{Concern, NO_CLAIM, Urgency, lasting};
+pub use concern::{Concern, NO_CLAIM, Urgency, join_names, lasting};
 pub use events::{AgentEvent, EventFilter, EventKind, Events};
 pub use explanation::Explanation;
 pub use fate::FateStatus;
@@ -58,6 +59,7 @@ pub use requests::{ReadsStatus, RequestCounts, service_label};
 use serde::{Deserialize, Serialize};
 pub use sessions::{BusySessions, MovingStatus, OpenWork, SessionQuery};
 pub use text::{count, printable};
+pub use tls::{HandshakeCounts, HandshakeFailure, OwnCertificate, TlsStatus};
 pub use trace::{Trace, TraceClient, TraceOutcome, TraceQuery, TraceServer, TraceShare, TraceStep};
 
 /// `GET /v1/status`: the current state of the agent.
@@ -128,6 +130,9 @@ pub struct Status {
     /// What `lb ready` compares with the other balancers. `None`: there is no `[peers]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standing: Option<Standing>,
+    /// The certificates and handshakes of the services and the web port.
+    #[serde(default, skip_serializing_if = "TlsStatus::is_empty")]
+    pub tls: TlsStatus,
 }
 
 impl Status {

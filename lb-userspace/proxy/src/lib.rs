@@ -347,7 +347,7 @@ impl Proxy {
     }
 
     /// Applies the settings of a new configuration. Must be called before its plan is applied.
-    pub fn configure(&self, config: &Config) {
+    pub fn configure(&self, config: &Config, tls: &lb_tls::Services) {
         let settings = Settings::new(config).after(&self.shared.settings.lock());
         // An inherited listener has the filter of the previous agent.
         for &Service { listen, mode, .. } in config.services.values() {
@@ -358,7 +358,7 @@ impl Proxy {
         }
         *self.shared.settings.lock() = Arc::new(settings);
         self.shared.policy.tables().limits = config.limits;
-        self.shared.http.configure(config);
+        self.shared.http.configure(config, tls);
         self.update_host(config);
     }
 

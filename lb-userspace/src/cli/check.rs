@@ -283,9 +283,19 @@ fn check(
         let texts = concerns.iter().map(|it| format!("{} {}", it.what, it.mend));
         warnings.extend(texts.map(Finding::without_position));
     } else {
-        // The files may exist on another host.
-        warnings.extend(files);
+        // The files may exist on another host. But the agent does not start with a wrong file of a service.
+        let wrong = lb_tls::check_services(&config).into_iter();
+        let wrong = wrong.filter(|error| !error.is_unavailable);
+        let wrong = Vec::from_iter(wrong.map(|error| error.to_string()));
+        let (wrong, others): (Vec<_>, Vec<_>) = files.partition(|it| wrong.contains(&it.message));
+        errors.extend(wrong);
+        warnings.extend(others);
     }
+    warnings.extend(
+        lb_tls::find_warnings(&config)
+            .into_iter()
+            .map(Finding::without_position),
+    );
     if !arguments.offline && config.pools.values().any(|pool| pool.sessions.is_some()) {
         let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;
         let grants = runtime.block_on(super::grants::find_missing(&config));

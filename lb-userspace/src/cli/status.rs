@@ -3,8 +3,9 @@
 use std::io::{self, Write};
 
 use lb_api::{
-    CheckStatus, Concern, DrainingStatus, FateStatus, MissingConnections, PeerStatus, PoolStatus,
-    ServerState, ServerStatus, ServiceStatus, Status, Urgency, path, printable, service_label,
+    CheckStatus, Concern, DrainingStatus, FateStatus, HandshakeCounts, MissingConnections,
+    PeerStatus, PoolStatus, ServerState, ServerStatus, ServiceStatus, Status, Urgency, path,
+    printable, service_label,
 };
 
 use super::color::Severity;
@@ -71,6 +72,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         peers: _,
         standing: _,
         proxied_at_vips: _,
+        tls,
     } = status;
     // Everything below describes another file than the operator expects.
     let first = status.unused_file().filter(|_| *uses_last_valid_file);
@@ -133,6 +135,10 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         let services = status.services.iter().filter(|it| it.requests.is_some());
         let table = Table::new(services).left("SERVICE", |service| service.name.to_string());
         add_requests(table, |service| service.requests, true).print(out)?;
+    }
+    if !tls.handshakes.is_empty() {
+        writeln!(out)?;
+        print_handshakes(&tls.handshakes, out)?;
     }
     for pool in pools {
         writeln!(out)?;
@@ -214,6 +220,29 @@ fn print_fates(fates: &[FateStatus], out: &mut dyn Write) -> io::Result<()> {
         .right("ROW", |target| target.row.to_string())
         .left("CAUSE", |target| printable(&target.cause))
         .left("CONNECTIONS", |target| printable(&target.fate))
+        .print(out)
+}
+
+/// Prints the handshakes with the clients of each service, and with each of its servers.
+fn print_handshakes(handshakes: &[HandshakeCounts], out: &mut dyn Write) -> io::Result<()> {
+    writeln!(out, "TLS handshakes")?;
+    Table::new(handshakes)
+        .left("SERVICE", |counts| counts.service.to_string())
+        .left("WITH", |counts| match &counts.server {
+            Some(server) => format!("server {server}"),
+            None => "clients".to_owned(),
+        })
+        .right("COMPLETED", |counts| counts.completed.to_string())
+        .left("FAILED", |counts| {
+            let failed = counts
+                .failed
+                .iter()
+                .map(|(cause, count)| format!("{count} {cause}"));
+            match counts.failed.is_empty() {
+                true => "0".to_owned(),
+                false => Vec::from_iter(failed).join(", "),
+            }
+        })
         .print(out)
 }
 

@@ -285,6 +285,7 @@ pub fn status() -> Status {
         peer: None,
         peers: Vec::new(),
         standing: None,
+        tls: lb_api::TlsStatus::default(),
         concerns: vec![],
     }
 }

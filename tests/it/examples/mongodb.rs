@@ -6,13 +6,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use aws_lc_rs::{digest, hmac, pbkdf2};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bson::spec::BinarySubtype;
 use bson::{Binary, Document, doc};
 use lb_tests::lab::{Lab, address};
 use lb_tests::privileged;
-use ring::{digest, hmac, pbkdf2};
 
 use super::Dialect;
 use super::dialect::IdleSession;

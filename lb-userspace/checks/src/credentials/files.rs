@@ -1,28 +1,22 @@
 //! Reads the credentials of checks again when their files change.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_config::{FileReference, HeaderSource, PoolName};
+use lb_tls::{FileError, Renewed, Source};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::{CredentialSettings, Credentials};
 
-/// Minimum interval at which the files are checked for changes.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The files are read again after this time even if they have not changed. This ends cached TLS
-/// sessions, so servers have to present their certificates again, and it reloads the host's trusted
-/// CAs.
-const REREAD_INTERVAL: Duration = Duration::from_hours(1);
+/// Minimum time between two attempts to read the files for the first time.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_hours(24);
 
-type ReadResult = Result<Arc<Credentials>, Arc<str>>;
+type FirstRead = Result<Arc<Renewed<PoolFiles>>, Arc<str>>;
 
 /// The files with the credentials of a pool's checks.
 #[derive(Debug)]
@@ -31,28 +25,13 @@ pub struct CredentialFiles {
     pub pool: PoolName,
     /// The settings that name the files.
     pub settings: CredentialSettings,
-    /// Result of the last read. `None` before the first one.
-    latest: watch::Sender<Option<ReadResult>>,
-    watch: Mutex<FileWatch>,
-}
-
-/// State for detecting changes of the files.
-#[derive(Debug, Default)]
-struct FileWatch {
-    is_checking: bool,
-    /// Time of the last check for changes.
-    last_check: Option<Instant>,
-    /// Time at which the files were last read.
-    last_read: Option<Instant>,
+    /// `None` until the first attempt has ended.
+    first_read: watch::Sender<Option<FirstRead>>,
+    /// When the next attempt may start. `None` during an attempt, and after a success.
+    next_attempt: Mutex<Option<Instant>>,
     /// Time of the last warning about an expiring certificate.
-    last_warning: Option<Instant>,
-    /// Metadata of the files at the last check.
-    stamps: Vec<Option<Stamp>>,
+    last_warning: Mutex<Option<Instant>>,
 }
-
-/// Inode, length and time of the last change. One of them differs after the file was written or
-/// replaced.
-type Stamp = (u64, u64, i64, i64);
 
 impl CredentialFiles {
     /// Returns the files of `settings`, or `None` if no credentials are configured.
@@ -63,97 +42,81 @@ impl CredentialFiles {
         Some(Arc::new(Self {
             pool: pool.clone(),
             settings,
-            latest: watch::Sender::new(None),
-            watch: Mutex::default(),
+            first_read: watch::Sender::new(None),
+            next_attempt: Mutex::new(Some(Instant::now())),
+            last_warning: Mutex::default(),
         }))
     }
 
-    /// Returns the credentials. If the files were last checked for changes at least a second ago,
-    /// this also checks them again in the background. Only the first call waits until the files are
-    /// read.
+    /// Returns the latest credentials. Only the first call waits until the files are read.
     ///
     /// # Errors
     /// No attempt to read the files has succeeded so far.
-    pub async fn credentials(self: &Arc<Self>) -> ReadResult {
-        self.check_if_due();
-        let mut receiver = self.latest.subscribe();
+    pub async fn credentials(self: &Arc<Self>) -> Result<Arc<Credentials>, Arc<str>> {
+        let attempt = self.next_attempt.lock().take_if(|at| *at <= Instant::now());
+        if attempt.is_some() {
+            let this = Arc::clone(self);
+            spawn_blocking(move || this.read());
+        }
+        let mut receiver = self.first_read.subscribe();
         let result = receiver.wait_for(Option::is_some).await;
         // The sender lives as long as `self`, so this does not fail.
         let result = result.ok().and_then(|result| result.clone());
-        result.unwrap_or_else(|| Err("the files of tls and headers were not read".into()))
+        let credentials = result
+            .ok_or("the files of tls and headers were not read")??
+            .get();
+        if let Some(warning) = credentials.expiry_warning()
+            && is_due_daily(&mut self.last_warning.lock())
+        {
+            warn!(pool = %self.pool, "{warning}: renew it, or servers will reject it");
+        }
+        Ok(credentials)
     }
 
     /// Returns the current credentials, if they could be read.
     pub fn current(&self) -> Option<Arc<Credentials>> {
-        self.latest.borrow().as_ref()?.as_ref().ok().cloned()
+        Some(self.first_read.borrow().as_ref()?.as_ref().ok()?.get())
     }
 
-    /// Checks the files for changes if they were last checked more than a second ago.
-    fn check_if_due(self: &Arc<Self>) {
-        let mut file_state = self.watch.lock();
-        let is_due = file_state
-            .last_check
-            .is_none_or(|last_check| last_check.elapsed() >= CHECK_INTERVAL);
-        if is_due && !file_state.is_checking {
-            file_state.is_checking = true;
-            let this = Arc::clone(self);
-            spawn_blocking(move || this.refresh());
-        }
+    fn read(&self) {
+        let read = Renewed::start(PoolFiles {
+            pool: self.pool.clone(),
+            settings: self.settings.clone(),
+        });
+        let next_attempt = read.is_err().then(|| Instant::now() + RETRY_INTERVAL);
+        self.first_read
+            .send_replace(Some(read.map_err(|error| error.to_string().into())));
+        *self.next_attempt.lock() = next_attempt;
+    }
+}
+
+struct PoolFiles {
+    pool: PoolName,
+    settings: CredentialSettings,
+}
+
+impl Source for PoolFiles {
+    type Value = Credentials;
+
+    /// Servers may already reject the previous password or token, so the second look is enough.
+    const SETTLING_TIME: Duration = Duration::ZERO;
+
+    fn describe(&self) -> String {
+        format!("credentials for the checks of {}", self.pool)
     }
 
-    fn refresh(&self) {
-        let stamps: Vec<Option<Stamp>> = self.file_names().map(|name| stamp(&name.path)).collect();
-        let is_unchanged = self.watch.lock().stamps == stamps;
-        let is_fresh =
-            (self.watch.lock().last_read).is_some_and(|read| read.elapsed() < REREAD_INTERVAL);
-        // After an error, read again even if these files are unchanged. The cause may be somewhere
-        // else, for example the host's trusted CAs.
-        let is_up_to_date = is_unchanged && is_fresh && self.current().is_some();
-        if !is_up_to_date {
-            let read = Credentials::read(&self.settings);
-            self.store(read.map(Arc::new), is_unchanged);
-        }
-        let mut file_state = self.watch.lock();
-        let now = Instant::now();
-        if !is_up_to_date {
-            file_state.last_read = Some(now);
-        }
-        file_state.stamps = stamps;
-        let credentials = self.current();
-        if let Some(warning) = credentials
-            .as_ref()
-            .and_then(|credentials| credentials.expiry_warning.as_ref())
-            && is_due_daily(&mut file_state.last_warning)
-        {
-            warn!(pool = %self.pool, "{warning}: renew it, or servers will reject it");
-        }
-        file_state.last_check = Some(now);
-        file_state.is_checking = false;
+    fn read(&self) -> Result<Credentials, FileError> {
+        Credentials::read(&self.settings)
     }
 
-    /// Stores the result. After an error, the old credentials stay in use. `is_unchanged` is true
-    /// if the files have not changed. In that case, the reload is not logged.
-    fn store(&self, read: Result<Arc<Credentials>, super::FileError>, is_unchanged: bool) {
-        let had_credentials = matches!(&*self.latest.borrow(), Some(Ok(_)));
-        let pool = &self.pool;
-        match read {
-            Ok(credentials) => {
-                if had_credentials && !is_unchanged {
-                    info!(%pool, "reloaded the certificates and headers of checks");
-                }
-                self.latest.send_replace(Some(Ok(credentials)));
-            }
-            Err(error) if had_credentials => {
-                warn!(%pool, "checks still use the previous certificates and headers: {error}");
-            }
-            Err(error) => {
-                let message = error.to_string().into();
-                self.latest.send_replace(Some(Err(message)));
-            }
+    fn replaces(new: &Credentials, old: &Credentials) -> Result<bool, FileError> {
+        match (&new.certificate, &old.certificate) {
+            (Some(new), Some(old)) if !new.is_same(old) => new.check_dates().map(|()| true),
+            _ => Ok(true),
         }
     }
 
-    fn file_names(&self) -> impl Iterator<Item = &FileReference> {
+    fn files(&self) -> Vec<&FileReference> {
         let tls = self.settings.tls.iter();
         let tls = tls.flat_map(|tls| [&tls.ca_file, &tls.certificate, &tls.key]);
         let headers = self
@@ -166,7 +129,7 @@ impl CredentialFiles {
             });
         let login = self.settings.login.iter();
         let login = login.flat_map(|login| [&login.password_file, &login.token_file]);
-        tls.chain(login).flatten().chain(headers)
+        tls.chain(login).flatten().chain(headers).collect()
     }
 }
 
@@ -177,9 +140,4 @@ pub fn is_due_daily(last: &mut Option<Instant>) -> bool {
         *last = Some(Instant::now());
     }
     is_due
-}
-
-fn stamp(path: &Path) -> Option<Stamp> {
-    let file = fs::metadata(path).ok()?;
-    Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
 }

@@ -1,32 +1,20 @@
-//! TLS certificates, keys, tokens and passwords for health checks and for the web server.
-//!
-//! While checks run, a separate thread looks for changed files at most once per second and reads
-//! them again. If a file cannot be read, the old contents stay in use. So certificates can be
-//! renewed while the agent runs, even if certificate and key are not written at the same time.
+//! TLS certificates, keys, tokens and passwords for health checks. `lb_tls` reads and renews the files.
 
 mod files;
 mod login;
-mod pem;
-mod text_file;
-mod tls_error;
-mod verify;
 
 use std::sync::Arc;
 
 pub use files::{CredentialFiles, is_due_daily};
 use hyper::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue};
 use lb_config::{
-    Check, Config, FileReference, Header, HeaderSource, Login, Password, Protocol, Secrets, Tls,
+    Check, Config, Header, HeaderSource, Login, Password, Protocol, Secrets, Tls,
     parse_header_value,
 };
-pub use text_file::{FileError, read_file};
-pub use tls_error::explain_tls_error;
-pub(crate) use tls_error::is_about_client_certificate;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
-use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::{self, ClientConfig, ServerConfig};
-use verify::Verifier;
-pub use verify::{Validity, format_date};
+use lb_tls::rustls::ClientConfig;
+use lb_tls::{FileError, KeyPair, Verifier, client_config, read_certificates, read_file};
+pub(crate) use lb_tls::{Validity, format_date};
+pub use lb_tls::{crypto_provider, explain_tls_error, is_about_client_certificate};
 
 /// The settings from which [`Credentials`] are read.
 #[derive(Clone, Debug, Default)]
@@ -68,8 +56,8 @@ pub struct Credentials {
     /// The password and the values of the headers, because some servers repeat the request in their
     /// answer.
     pub secrets: Secrets,
-    /// Warning if the client certificate expires soon.
-    pub expiry_warning: Option<String>,
+    /// The client certificate in `tls`.
+    certificate: Option<KeyPair>,
 }
 
 impl Credentials {
@@ -106,22 +94,27 @@ impl Credentials {
             headers,
             password,
             secrets,
-            expiry_warning: None,
+            certificate: None,
         };
         if let Some(tls) = &settings.tls {
-            let client_certificate = pem::client_certificate(tls, &crypto_provider())?;
-            credentials.expiry_warning = pem::expiry_warning(tls, client_certificate.as_ref());
+            credentials.certificate = KeyPair::of_client(tls)?;
             let mut during_handshake = tls.clone();
             if settings.protocol == Some(Protocol::Mysql) {
-                credentials.late_verifier = Some(Verifier::new(tls, &crypto_provider())?);
+                credentials.late_verifier = Some(Verifier::new(tls)?);
                 during_handshake.verify = false;
             }
-            credentials.tls = Some(Arc::new(client_config(
-                &during_handshake,
-                client_certificate,
-            )?));
+            let verifier = Arc::new(Verifier::new(&during_handshake)?);
+            let config = client_config(verifier, credentials.certificate.as_ref());
+            credentials.tls = Some(Arc::new(
+                config.map_err(|error| FileError::new(0, error.to_string()))?,
+            ));
         }
         Ok(credentials)
+    }
+
+    /// Returns a warning if the client certificate expires soon.
+    pub fn expiry_warning(&self) -> Option<String> {
+        self.certificate.as_ref()?.expiry_warning()
     }
 }
 
@@ -135,13 +128,9 @@ pub fn check_files(config: &Config) -> Vec<(usize, String)> {
         let all_tls = sessions.clone().map(|sessions| &sessions.tls);
         for tls in all_tls.chain([&check.tls, &check.agent.tls]).flatten() {
             let ca_file = tls.ca_file.as_ref();
-            errors.extend(ca_file.and_then(|file| pem::read_certificates(file).err()));
-            let client_certificate = pem::client_certificate(tls, &crypto_provider());
-            errors.extend(
-                client_certificate
-                    .and_then(|client_certificate| pem::check_expired(tls, client_certificate))
-                    .err(),
-            );
+            errors.extend(ca_file.and_then(|file| read_certificates(file).err()));
+            let pair = KeyPair::of_client(tls).transpose();
+            errors.extend(pair.and_then(|pair| pair.and_then(|pair| pair.check_dates()).err()));
         }
         let headers = check.headers.iter();
         errors.extend(headers.filter_map(|header| read_header(header).err()));
@@ -159,56 +148,6 @@ pub fn check_files(config: &Config) -> Vec<(usize, String)> {
     errors.sort_unstable();
     errors.dedup();
     errors
-}
-
-/// Returns the cryptographic algorithms for all TLS connections.
-pub fn crypto_provider() -> Arc<CryptoProvider> {
-    #[expect(
-        deprecated,
-        reason = "it has no post-quantum algorithms, which are not needed here"
-    )]
-    let provider = ring::default_provider();
-    Arc::new(provider)
-}
-
-/// Returns the TLS settings of a server with this certificate. `key` is the file of the private
-/// key, if the key is not in the certificate's file.
-///
-/// # Errors
-/// A file cannot be used.
-pub fn server_config(
-    certificate: &FileReference,
-    key: Option<&FileReference>,
-) -> Result<ServerConfig, FileError> {
-    let provider = crypto_provider();
-    let pair = pem::read_key_pair(certificate, key, &provider)?;
-    let config = ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| FileError::new(certificate.offset, error.to_string()))?;
-    let pair = Arc::new(SingleCertAndKey::from(pair));
-    Ok(config.with_no_client_auth().with_cert_resolver(pair))
-}
-
-/// Returns the TLS settings of a client with its own certificate, if it has one.
-fn client_config(
-    tls: &Tls,
-    client_certificate: Option<CertifiedKey>,
-) -> Result<ClientConfig, FileError> {
-    let provider = crypto_provider();
-    let offset = tls.ca_file.as_ref().map_or(0, |file| file.offset);
-    let to_file_error = |error: rustls::Error| FileError::new(offset, error.to_string());
-    let verifier = Verifier::new(tls, &provider)?;
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(to_file_error)?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier));
-    Ok(match client_certificate {
-        Some(client_certificate) => {
-            config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_certificate)))
-        }
-        None => config.with_no_client_auth(),
-    })
 }
 
 fn read_header(header: &Header) -> Result<HeaderValue, FileError> {

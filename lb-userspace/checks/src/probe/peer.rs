@@ -8,9 +8,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
-use lb_api::CertificateStatus;
 use lb_config::{CheckKind, ParsedResponse, Pool, ProxyVersion, Secrets, Sender, Server};
 use lb_engine::{Certificate, CheckReport};
 use parking_lot::Mutex;
@@ -155,13 +154,6 @@ struct CertificateState {
     last_warning: Option<Instant>,
 }
 
-/// Returns the host name of the server's address. Returns `None` for a server from an SRV record,
-/// because the configured name belongs to the service and not to this server.
-fn host_name(server: &Server) -> Option<String> {
-    let host = server.host.as_ref().filter(|host| host.port().is_some())?;
-    Some(host.name().trim_end_matches('.').to_owned())
-}
-
 impl Peer {
     fn new(
         address: SocketAddr,
@@ -172,11 +164,7 @@ impl Peer {
     ) -> Self {
         let security = files.map(|files| {
             let tls = files.settings.tls.as_ref();
-            let configured_name = tls.and_then(|tls| tls.server_name_for(server.name.as_str()));
-            let name = match configured_name.or_else(|| host_name(server)) {
-                Some(name) => ServerName::try_from(name).ok(),
-                None => Some(ServerName::IpAddress(address.ip().into())),
-            };
+            let name = lb_tls::expected_name(tls, server, address.ip());
             Arc::new(PeerSecurity {
                 server: server.name.clone(),
                 files: Arc::clone(files),
@@ -382,7 +370,7 @@ impl Peer {
         let client_warning = security
             .files
             .current()
-            .and_then(|credentials| credentials.expiry_warning.clone());
+            .and_then(|credentials| credentials.expiry_warning());
         let warnings: Vec<String> = server_warning.into_iter().chain(client_warning).collect();
         (!warnings.is_empty()).then(|| warnings.join("; "))
     }
@@ -391,13 +379,7 @@ impl Peer {
     pub fn certificate(&self) -> Option<Box<Certificate>> {
         let security = self.security.as_ref().filter(|it| it.verifies())?;
         let state = security.certificate.lock();
-        let expiry = state.validity.map(|validity| {
-            let end = validity.not_after.duration_since(UNIX_EPOCH);
-            CertificateStatus {
-                expires_unix_ms: end.unwrap_or_default().as_secs().saturating_mul(1000),
-                expires_soon: validity.expires_soon(),
-            }
-        });
+        let expiry = state.validity.map(Validity::to_status);
         Some(Box::new(Certificate {
             verified_at: state.verified_at,
             expiry,

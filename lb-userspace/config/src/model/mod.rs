@@ -23,6 +23,7 @@ pub mod print;
 pub(crate) mod role;
 pub mod secrets;
 pub(crate) mod service;
+pub(crate) mod service_tls;
 mod sessions;
 pub mod slot_count;
 pub(crate) mod system;
@@ -66,6 +67,7 @@ pub use secrets::Secrets;
 pub use service::{
     ForwardedFor, Pause, QuietTime, RULES_MAX, Service, ServiceKeys, ServiceKind, ServiceLabel,
 };
+pub use service_tls::{Alpn, PortTls, ServerTls};
 pub use sessions::{SessionState, Sessions};
 pub use system::{Advice, InitHints, MemberSearch, System};
 pub use web::{Certificate, HaproxySocket, StatisticsPage, Web};

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use optfield::optfield;
 use serde::{Serialize, Serializer};
 
+use super::service_tls::{PortTls, ServerTls};
 use super::{
     AccessRules, Algorithm, ConnectionAction, LocalPath, Mode, OnIdle, QueueWhen, RejectAction,
     ReplicaTest, Route, SourceLimits, print,
@@ -68,6 +69,10 @@ pub struct Service {
     /// In the mode `http`: how long a server may take until its answer begins. `None`: no limit.
     #[serde(serialize_with = "print::duration")]
     pub answer_timeout: Option<Duration>,
+    /// In the mode `http`: clients speak TLS.
+    pub tls: Option<Arc<PortTls>>,
+    /// In the mode `http`: requests reach the servers with TLS.
+    pub server_tls: Option<Arc<ServerTls>>,
     /// How clients on this host reach the servers. `None`: it depends on
     /// [the file](super::Config::local_path), and on the host's firewall.
     pub local_clients: Option<LocalPath>,

@@ -150,6 +150,8 @@ pub(super) fn read(
             forwarded_for_except: http.forwarded_for_except.clone(),
             redirect_is_refusal: http.redirect_is_refusal.unwrap_or(true),
             answer_timeout: http.answer_timeout,
+            tls: None,
+            server_tls: None,
             local_clients,
             proxy_fallback,
             max_connections,

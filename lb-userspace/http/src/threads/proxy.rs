@@ -51,7 +51,7 @@ impl HttpProxy {
 
     /// Applies a configuration to the next requests. The connections of other services are closed after
     /// their last answer.
-    pub fn configure(&self, config: &Config) {
+    pub fn configure(&self, config: &Config, _tls: &lb_tls::Services) {
         self.shared.limit_memory(config.limits.http_memory);
         let mut services = self.services.lock();
         *services = Arc::new(Services::new(config, &services));

@@ -85,6 +85,9 @@ impl MainLoop {
                 .is_none_or(|server| !stopped.contains(&server))
         });
         self.probes.start_missing(self.engine.config());
+        if let Some(tls) = self.reloaded_tls.take() {
+            self.paths.tls.replace(tls);
+        }
         self.paths.configure(self.engine.config());
         self.size_warning.update(self.engine.config());
     }
@@ -120,6 +123,7 @@ impl MainLoop {
     }
 
     pub(super) fn reject_reload(&mut self, waiter: Waiter, message: String) {
+        self.reloaded_tls = None;
         self.reload_error = Some(reports::log_unused_file(
             "not reloaded",
             &message,

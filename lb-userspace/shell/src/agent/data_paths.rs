@@ -61,6 +61,8 @@ pub(super) enum PathRequest {
 pub(crate) struct DataPaths {
     pub(super) kernel: Option<KernelPath>,
     proxy: Proxy,
+    /// The TLS of the services in the active configuration.
+    pub(super) tls: lb_tls::Services,
     /// `None` if the agent may not add addresses.
     vips: Option<VipManager>,
     files: StateFiles,
@@ -81,6 +83,7 @@ impl DataPaths {
     pub(super) fn start(
         datapath: Option<Datapath>,
         files: StateFiles,
+        tls: lb_tls::Services,
         surroundings: &Surroundings<'_>,
     ) -> Result<(Self, KernelTables, Arc<HostRules>), RunError> {
         let &Surroundings {
@@ -153,6 +156,7 @@ impl DataPaths {
         let paths = Self {
             kernel,
             proxy,
+            tls,
             vips,
             files,
             queue,
@@ -174,7 +178,7 @@ impl DataPaths {
         // An inherited listener keeps the previous agent's filter and its networks until the new filter
         // has them. Otherwise, clients with an IPsec policy would take the kernel path.
         self.update_proxied_networks(agent);
-        self.proxy.configure(config);
+        self.configure_proxy(config);
         if let Some(kernel) = &mut self.kernel {
             kernel.check_host(config, self.nics.clone(), self.missed_clients.clone());
         }
@@ -253,10 +257,15 @@ impl DataPaths {
     pub(super) fn configure(&self, config: &Config) {
         self.connection_log.configure(config);
         self.queue.configure(config);
-        self.proxy.configure(config);
+        self.configure_proxy(config);
         if let Some(kernel) = &self.kernel {
             kernel.configure(config);
         }
+    }
+
+    fn configure_proxy(&self, config: &Config) {
+        self.tls.set_servers(config);
+        self.proxy.configure(config, &self.tls);
     }
 
     /// Applies the rest of the configuration of `agent`, after its plan.

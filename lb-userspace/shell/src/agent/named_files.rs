@@ -8,6 +8,16 @@ use crate::peers::ChannelKeys;
 
 /// Returns the problems of these files, each with its position in the configuration.
 pub fn check(config: &Config) -> Vec<(usize, String)> {
+    let services = lb_tls::check_services(config).into_iter();
+    let mut problems = check_without_services(config);
+    problems.extend(services.map(|error| (error.position, error.to_string())));
+    // `server_tls` can inherit a file of the checks.
+    problems.sort_unstable();
+    problems.dedup();
+    problems
+}
+
+fn check_without_services(config: &Config) -> Vec<(usize, String)> {
     let mut problems = credentials::check_files(config);
     let key = config.peers.iter().map(|peers| &peers.key_file);
     problems

@@ -67,6 +67,8 @@ pub struct ValidFile {
     pub config: Config,
     /// The text in the format of its source. It may have a password.
     pub text: String,
+    /// The certificates of its services.
+    pub tls: lb_tls::Services,
 }
 
 impl fmt::Debug for ValidFile {
@@ -136,9 +138,10 @@ impl RunOptions {
             let (path, bytes) = (path.to_owned(), text.into_bytes());
             return self.convert(vec![InputFile { path, bytes }], inspect);
         }
-        let config = Config::from_text(path, &text, inspect)?;
+        let mut tls = lb_tls::Services::default();
+        let config = Config::from_text(path, &text, and_read_tls(inspect, &mut tls))?;
         let has_web_address = self.container.is_some() && container::sets_web_address(&text);
-        Ok(self.complete(config, text, has_web_address))
+        Ok(self.complete(config, text, tls, has_web_address))
     }
 
     /// Like [`Self::load`], for files of HAProxy. Logs their differences to HAProxy.
@@ -148,19 +151,26 @@ impl RunOptions {
         inspect: impl FnOnce(&Config) -> Vec<(usize, String)>,
     ) -> Result<ValidFile, LoadError> {
         let text = haproxy_file::join(&files);
-        let converted = haproxy_file::convert(files, inspect)?;
+        let mut tls = lb_tls::Services::default();
+        let converted = haproxy_file::convert(files, and_read_tls(inspect, &mut tls))?;
         for difference in &converted.differences {
             warn!("lb differs from HAProxy: {difference}");
         }
         for remark in &converted.remarks {
             info!("{}", printable(remark));
         }
-        Ok(self.complete(converted.config, text, converted.has_web_address))
+        Ok(self.complete(converted.config, text, tls, converted.has_web_address))
     }
 
     /// Applies the settings from the command line. `has_web_address` is true if the text determines
     /// the address of the web port.
-    fn complete(&self, mut config: Config, text: String, has_web_address: bool) -> ValidFile {
+    fn complete(
+        &self,
+        mut config: Config,
+        text: String,
+        tls: lb_tls::Services,
+        has_web_address: bool,
+    ) -> ValidFile {
         if let Some(container) = &self.container {
             container.apply_defaults(&mut config, has_web_address, &self.bpffs);
         }
@@ -171,6 +181,24 @@ impl RunOptions {
         if let Some(trial) = &self.trial {
             trial.isolate(&mut config);
         }
-        ValidFile { config, text }
+        ValidFile { config, text, tls }
+    }
+}
+
+/// Extends `inspect`, so that it also reads the certificates of the services into `tls`. A service
+/// cannot run without them.
+fn and_read_tls(
+    inspect: impl FnOnce(&Config) -> Vec<(usize, String)>,
+    tls: &mut lb_tls::Services,
+) -> impl FnOnce(&Config) -> Vec<(usize, String)> {
+    move |config| {
+        let mut problems = inspect(config);
+        if problems.is_empty() {
+            match lb_tls::Services::read(config) {
+                Ok(read) => *tls = read,
+                Err(error) => problems.push((error.position, error.to_string())),
+            }
+        }
+        problems
     }
 }

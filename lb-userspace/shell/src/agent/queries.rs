@@ -140,9 +140,12 @@ impl MainLoop {
         replies: Vec<ReloadWaiter>,
     ) -> Result<(), RunError> {
         match file {
-            Ok(ValidFile { config, text, .. }) => {
+            Ok(ValidFile { config, text, tls }) => {
+                // These events may change the configuration, too, and must not get the new files.
+                self.catch_up().await?;
+                self.reloaded_tls = Some(tls);
                 let request = Request::Reload(Box::new(config));
-                self.request(request, Waiter::Reload(replies, text)).await?;
+                self.submit(request, Waiter::Reload(replies, text)).await?;
                 self.paths.reload_peers(self.engine.config());
                 self.coordinate().await?;
             }
@@ -155,6 +158,10 @@ impl MainLoop {
 
     async fn request(&mut self, request: Request, waiter: Waiter) -> Result<(), RunError> {
         self.catch_up().await?;
+        self.submit(request, waiter).await
+    }
+
+    async fn submit(&mut self, request: Request, waiter: Waiter) -> Result<(), RunError> {
         let id = self.engine.request(request, current_time());
         self.waiters.insert(id, waiter);
         self.execute().await?;
@@ -240,6 +247,8 @@ impl MainLoop {
             loop_delay: self.loop_delay,
             peers: peers.unwrap_or_default(),
             standing,
+            tls: self.paths.tls.clone(),
+            web_certificate: self.web_server.certificate(),
             resources: Arc::clone(&self.resources),
         }
     }

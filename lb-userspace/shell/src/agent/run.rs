@@ -144,6 +144,8 @@ pub(super) struct MainLoop {
     pub(super) waiters: Waiters,
     pub(super) options: RunOptions,
     pub(super) config_reader: ConfigReader,
+    /// The certificates of a reload that the engine has neither applied nor rejected yet.
+    pub(super) reloaded_tls: Option<lb_tls::Services>,
     /// Why the last reload failed.
     pub(super) reload_error: Option<String>,
     /// True if the agent could not start with its file, and no reload has succeeded since.

@@ -17,7 +17,7 @@ use lb_host::process::state_files::StateFiles;
 use lb_kernel::load::Datapath;
 use lb_kernel::load::leftovers::Leftover;
 use tokio::sync::mpsc;
-use tracing::error;
+use tracing::{error, warn};
 
 use crate::agent::abandoned::AbandonedPaths;
 use crate::agent::config_reader::ConfigReader;
@@ -114,7 +114,7 @@ async fn start_with(
         sockets.serve(queries);
     }
     let rollback = attached.datapath.as_ref().map(Datapath::rollback);
-    let started = activate(attached, options, queries.clone()).await;
+    let started = activate(attached, file.tls, options, queries.clone()).await;
     if let Ok(main_loop) = &started {
         last_valid::save(&main_loop.files, options, file.text);
     } else if let Some(rollback) = rollback {
@@ -176,6 +176,7 @@ async fn attach(file: Config, options: &RunOptions) -> Result<Attached, RunError
 /// Starts all threads, adds the VIPs, and executes the engine's first actions.
 async fn activate(
     attached: Attached,
+    tls: lb_tls::Services,
     options: &RunOptions,
     queries: mpsc::Sender<Query>,
 ) -> Result<MainLoop, RunError> {
@@ -199,7 +200,7 @@ async fn activate(
         nics: &nics,
     };
     let is_adopted = datapath.as_ref().is_some_and(|datapath| datapath.adopted);
-    let (paths, installed, rules) = DataPaths::start(datapath, files.clone(), &surroundings)?;
+    let (paths, installed, rules) = DataPaths::start(datapath, files.clone(), tls, &surroundings)?;
     startup.set_rules(rules);
     let engine = startup.finish(installed, is_adopted, paths.peer_status(), current_time());
     let mut probes =
@@ -219,6 +220,7 @@ async fn activate(
         waiters: Waiters::new(),
         options: options.clone(),
         config_reader: ConfigReader::default(),
+        reloaded_tls: None,
         reload_error: None,
         uses_last_valid_file: false,
         paths,
@@ -252,6 +254,9 @@ async fn activate(
     }
     main_loop.paths.log_start();
     reports::log_listeners(&config);
+    for concern in main_loop.paths.tls.report().concerns {
+        warn!("{} {}", concern.what, concern.mend);
+    }
     main_loop.size_warning.update(main_loop.engine.config());
     main_loop.web_server.configure(&config.web);
     main_loop

@@ -132,6 +132,10 @@ pub struct AgentView {
     pub peers: Vec<PeerStatus>,
     /// How this balancer compares with them.
     pub standing: Option<Standing>,
+    /// The TLS of the services.
+    pub tls: lb_tls::Services,
+    /// The certificate of the web port.
+    pub web_certificate: Option<lb_tls::WebCertificate>,
     /// The counters.
     pub resources: Arc<AgentResources>,
 }
@@ -168,6 +172,12 @@ impl AgentView {
         status.host_concerns.clone_from(&self.host_concerns);
         status.host_concerns.extend(self.agent.path_concerns());
         status.host_concerns.extend(self.agent.owner_concerns());
+        let mut tls = self.tls.report();
+        if let Some(certificate) = &self.web_certificate {
+            certificate.add_to(&mut tls);
+        }
+        status.host_concerns.extend(tls.concerns);
+        status.tls = tls.status;
         let assumed_private = self.agent.config().describe_assumed_private();
         status
             .host_concerns

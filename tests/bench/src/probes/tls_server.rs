@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result};
 use lb_lab::fake::Server;
 use lb_lab::lab::Lab;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
-use rustls::crypto::ring;
+use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ServerConfig, ServerConnection, Stream};
 
@@ -49,14 +49,13 @@ impl TlsServer {
         let key = KeyPair::generate()?;
         let certificate = CertificateParams::new([NAME.to_owned()])?.signed_by(&key, &issuer)?;
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
-        #[expect(deprecated, reason = "lb does not use post-quantum algorithms either")]
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(aws_lc_rs::default_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_single_cert(vec![certificate.der().clone()], key)?;
         match sessions {
-            Sessions::Resumed => config.ticketer = ring::Ticketer::new()?,
+            Sessions::Resumed => config.ticketer = aws_lc_rs::Ticketer::new()?,
             Sessions::NotResumed => config.send_tls13_tickets = 0,
         }
         let config = Arc::new(config);

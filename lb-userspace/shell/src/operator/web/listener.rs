@@ -72,7 +72,7 @@ impl WebListener {
             serve_client(
                 client,
                 connection,
-                rules.borrow().tls.clone(),
+                rules.borrow().tls.as_ref().map(|it| it.config().into()),
                 routes.clone(),
                 limits.timeout,
             )

@@ -35,6 +35,7 @@ use std::{io, thread};
 use clients::ClientCache;
 use lb_api::{Concern, Urgency};
 use lb_config::Web;
+use lb_tls::WebCertificate;
 use listener::WebListener;
 use live::LivePages;
 use metrics::Metrics;
@@ -58,6 +59,8 @@ pub struct WebServer {
     settings: watch::Sender<Web>,
     /// Why the port is not open.
     error: watch::Receiver<Option<String>>,
+    /// The certificate of the open port.
+    certificate: watch::Receiver<Option<WebCertificate>>,
 }
 
 /// Shared state of the routes.
@@ -93,13 +96,28 @@ impl WebServer {
             .build()?;
         let state = AppState::new(queries, history);
         let (error_sender, error) = watch::channel(None);
+        let (certificate_sender, certificate) = watch::channel(None);
         let thread = thread::Builder::new().name("web".to_owned());
         thread.spawn(move || {
             runtime.spawn(state.update_page_state(settings_receiver.clone()));
-            runtime.block_on(serve(settings_receiver, state, error_sender));
+            runtime.block_on(serve(
+                settings_receiver,
+                state,
+                error_sender,
+                certificate_sender,
+            ));
             runtime.shutdown_background();
         })?;
-        Ok(Self { settings, error })
+        Ok(Self {
+            settings,
+            error,
+            certificate,
+        })
+    }
+
+    /// Returns the certificate, if the port is open and has one.
+    pub fn certificate(&self) -> Option<WebCertificate> {
+        self.certificate.borrow().clone()
     }
 
     /// Returns a message if the port cannot be opened. The message is not urgent: clients are
@@ -150,10 +168,12 @@ async fn serve(
     mut settings: watch::Receiver<Web>,
     state: AppState,
     error: watch::Sender<Option<String>>,
+    certificate: watch::Sender<Option<WebCertificate>>,
 ) {
     // The sender is dropped at the end of the agent.
     while settings.has_changed().is_ok() {
         error.send_replace(None);
+        certificate.send_replace(None);
         let web = settings.borrow_and_update().clone();
         let listener = tokio::select! {
             listener = open(&web, &error) => listener,
@@ -161,8 +181,18 @@ async fn serve(
         };
         let rules = listener.rules.clone();
         let routes = routes::router(state.clone(), rules.subscribe());
+        let mut latest = rules.subscribe();
+        let publish_certificate = async {
+            loop {
+                certificate.send_replace(latest.borrow_and_update().tls.clone());
+                if latest.changed().await.is_err() {
+                    break;
+                }
+            }
+        };
         tokio::select! {
             () = listener.serve(routes) => {}
+            () = publish_certificate => {}
             () = apply_reloads(web, &mut settings, &rules, &state.live) => {}
         }
     }

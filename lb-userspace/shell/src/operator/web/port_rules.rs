@@ -3,17 +3,16 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use lb_checks::credentials::{self, FileError};
-use lb_config::{Certificate, Web};
+use lb_config::Web;
+use lb_tls::{FileError, WebCertificate};
 use tokio::task::spawn_blocking;
-use tokio_rustls::TlsAcceptor;
 
 use super::access::{AccessControl, read_token};
 
 /// What a reload replaces while the port stays open.
 #[derive(Clone)]
 pub(super) struct PortRules {
-    pub(super) tls: Option<TlsAcceptor>,
+    pub(super) tls: Option<WebCertificate>,
     pub(super) access: Arc<AccessControl>,
     /// The token at the time of the read. `access` also follows later changes of its file.
     pub(super) token: Option<Vec<u8>>,
@@ -28,7 +27,11 @@ impl PortRules {
         let web = web.clone();
         let read = spawn_blocking(move || {
             let token = web.token_file.as_ref().map(read_token).transpose()?;
-            let tls = web.certificate.as_ref().map(tls_acceptor).transpose()?;
+            let tls = web
+                .certificate
+                .as_ref()
+                .map(WebCertificate::read)
+                .transpose()?;
             let access = Arc::new(AccessControl::new(address, &web, token.clone()));
             Ok::<_, FileError>(Self { tls, access, token })
         });
@@ -46,12 +49,6 @@ pub fn check_files(web: &Web) -> Vec<FileError> {
     let tls = web
         .certificate
         .iter()
-        .filter_map(|it| tls_acceptor(it).err());
+        .filter_map(|it| WebCertificate::check(it).err());
     token.chain(tls).collect()
-}
-
-fn tls_acceptor(Certificate { chain, key }: &Certificate) -> Result<TlsAcceptor, FileError> {
-    let mut config = credentials::server_config(chain, (key != chain).then_some(key))?;
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(config)))
 }

@@ -216,8 +216,7 @@ async fn connect_with_tls(address: SocketAddr, cert: &rcgen::Certificate) -> Tls
     let mut roots = RootCertStore::empty();
     roots.add(cert.der().clone()).unwrap();
     // The client uses the same crypto provider as the web server.
-    #[expect(deprecated, reason = "as the port's own")]
-    let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
+    let provider = Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

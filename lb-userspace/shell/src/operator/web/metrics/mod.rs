@@ -10,6 +10,7 @@ mod process;
 mod services;
 mod targets;
 mod text;
+mod tls;
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -86,6 +87,7 @@ impl Metrics {
         pools::write_servers(&mut response, status);
         services::write_services(&mut response, status, stats);
         services::write_requests(&mut response, stats);
+        tls::write_tls(&mut response, &status.tls);
         let mut targets = self.totals.lock();
         targets.update(&stats.targets);
         targets.write(&mut response);

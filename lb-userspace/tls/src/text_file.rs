@@ -18,13 +18,27 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 pub struct FileError {
     /// Position in the text of the configuration.
     pub position: usize,
+    /// True if the file is missing or not readable. Another host or user may still have it.
+    pub is_unavailable: bool,
     message: String,
 }
 
 impl FileError {
     /// Creates an error for this `position`.
     pub fn new(position: usize, message: String) -> Self {
-        Self { position, message }
+        Self {
+            position,
+            is_unavailable: false,
+            message,
+        }
+    }
+
+    /// Creates an error about something that this host or user lacks.
+    pub(crate) fn unavailable(position: usize, message: String) -> Self {
+        Self {
+            is_unavailable: true,
+            ..Self::new(position, message)
+        }
     }
 
     /// Creates an error with the message "FILE `why`".
@@ -52,14 +66,13 @@ pub fn read_file(file: &FileReference) -> Result<Vec<u8>, FileError> {
             _ => Ok(bytes),
         }
     };
+    let unavailable =
+        |why| FileError::unavailable(file.offset, FileError::in_file(file, why).message);
     let bytes = read().map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => {
-            FileError::in_file(file, "does not exist; create it, or set another path")
-        }
-        io::ErrorKind::PermissionDenied => FileError::in_file(
-            file,
+        io::ErrorKind::NotFound => unavailable("does not exist; create it, or set another path"),
+        io::ErrorKind::PermissionDenied => unavailable(
             "cannot be read by this user; lb.service runs as the user lb: set the file's group to \
-             lb and its mode to 0640",
+             lb and its mode to 0640, and let that group enter its directories",
         ),
         io::ErrorKind::Other => FileError::in_file(file, &error.to_string()),
         _ => FileError::in_file(file, &format!("cannot be read: {error}")),

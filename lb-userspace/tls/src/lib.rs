@@ -1,0 +1,36 @@
+//! The agent's TLS: for the checks, Kubernetes, the web port and the mode `http`.
+//!
+//! - `text_file`, `pem` and `certificate` read files, and `rules` rejects those that do not suit their use
+//! - `renewal` reads them again after a change
+//! - `provider` has the algorithms, and `verify` verifies servers
+//! - `port`, `servers` and `service` are the two ends of the services in the mode `http`
+//! - `explain` and `report` describe failures
+
+mod certificate;
+mod explain;
+mod pem;
+mod port;
+mod provider;
+mod renewal;
+mod report;
+mod rules;
+mod servers;
+mod service;
+mod text_file;
+mod verify;
+mod web;
+
+pub use certificate::{Validity, format_date};
+pub use explain::{explain_tls_error, is_about_client_certificate};
+pub use pem::{KeyPair, read_certificates};
+pub use port::Port;
+pub use provider::{client_config, crypto_provider};
+pub use renewal::{Renewed, Source};
+pub use report::{Failure, Report};
+pub use rules::{check_services, find_warnings};
+pub use rustls;
+pub use servers::{Servers, expected_name};
+pub use service::{ServiceTls, Services};
+pub use text_file::{FileError, read_file};
+pub use verify::Verifier;
+pub use web::WebCertificate;
