@@ -5,4 +5,5 @@ mod config_refusals;
 mod grpc;
 mod pods;
 mod proxy_paths;
+mod service_tls;
 mod systems;

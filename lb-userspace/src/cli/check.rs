@@ -256,6 +256,8 @@ fn check(
     };
     let files = read_files().into_iter().map(Finding::without_position);
     let mut warnings = Vec::from_iter(config.suspicious_ports().map(Finding::without_position));
+    let tls = config.tls_warnings().into_iter();
+    warnings.extend(tls.map(Finding::without_position));
     warnings.extend(assumed_private.map(Finding::without_position));
     if let Some(features) = features {
         let runtime = tokio::runtime::Runtime::new().map_err(Failure::Runtime)?;

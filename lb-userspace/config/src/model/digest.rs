@@ -73,6 +73,10 @@ impl Config {
 }
 
 fn remove_files(table: &mut Table) {
+    // Its path may differ, but all balancers must agree on whether clients need a certificate.
+    if let Some(path @ Value::String(_)) = table.get_mut("client_ca_file") {
+        *path = true.into();
+    }
     table.retain(|key, value| {
         !(FILE_KEYS.contains(&key) && value.as_str().is_some_and(|path| path.starts_with('/')))
     });
@@ -139,6 +143,25 @@ mod tests {
         }
         let first = format!("{FILE}algorithm = \"first\"");
         assert_eq!(differences(&first, &in_order, &swapped), ["pool.p"]);
+    }
+
+    #[test]
+    fn the_rules_for_tls_are_compared_but_not_its_files() {
+        let file = format!(
+            "{FILE}mode = 'http'
+            tls = {{ certificate = '/a/port', key = '/a/key', client_ca_file = '/a/clients' }}
+            server_tls = {{ ca_file = '/a/ca', certificate = '/a/own' }}"
+        );
+        assert_eq!(differences(&file, "'/a/", "'/b/"), [""; 0]);
+        let file = file.replace(", certificate = '/a/own'", "");
+        for (from, to) in [
+            (", client_ca_file = '/a/clients'", ""),
+            ("key = '/a/key'", "alpn = 'h2'"),
+            ("ca_file = '/a/ca'", "verify = false"),
+            ("{ ca_file = '/a/ca' }", "false"),
+        ] {
+            assert_eq!(differences(&file, from, to), ["service.s"], "{from}");
+        }
     }
 
     #[test]

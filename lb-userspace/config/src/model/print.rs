@@ -7,6 +7,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::HeaderValue;
@@ -18,7 +19,7 @@ use super::config::NO_CGROUP;
 use super::secrets::{HIDDEN, Secrets, hide_passwords, hide_query};
 use super::{
     Condition, Config, ConnectionAction, Header, LocalClients, LogOutput, LoggedConnections,
-    Pattern, Pool, Protocol, RolePage, StatusRange, Tls,
+    Pattern, Pool, Protocol, RolePage, ServerTls, StatusRange, Tls,
 };
 use crate::base::size::format_size;
 use crate::base::toml_text::{Writer, to_table};
@@ -325,6 +326,17 @@ pub(super) fn log_output<S: Serializer>(output: &LogOutput, out: S) -> Result<S:
 pub fn tls<S: Serializer>(tls: &Option<Tls>, out: S) -> Result<S::Ok, S::Error> {
     match tls {
         Some(tls) if *tls == Tls::default() => out.serialize_bool(true),
+        tls => tls.serialize(out),
+    }
+}
+
+/// Prints `true` for the default settings.
+pub(super) fn server_tls<S: Serializer>(
+    tls: &Option<Arc<ServerTls>>,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    match tls {
+        Some(tls) if **tls == ServerTls::default() => out.serialize_bool(true),
         tls => tls.serialize(out),
     }
 }

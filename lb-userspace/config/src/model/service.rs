@@ -72,6 +72,7 @@ pub struct Service {
     /// In the mode `http`: clients speak TLS.
     pub tls: Option<Arc<PortTls>>,
     /// In the mode `http`: requests reach the servers with TLS.
+    #[serde(serialize_with = "print::server_tls")]
     pub server_tls: Option<Arc<ServerTls>>,
     /// How clients on this host reach the servers. `None`: it depends on
     /// [the file](super::Config::local_path), and on the host's firewall.

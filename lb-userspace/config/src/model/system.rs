@@ -44,6 +44,9 @@ pub struct System {
     /// Further defaults for the services in the mode `http`.
     #[serde(default)]
     pub http: Table,
+    /// Defaults for the keys of `server_tls`, in the services that have it.
+    #[serde(default)]
+    pub server_tls: Table,
     /// Further defaults for the services with a route. The key `route` replaces that route.
     #[serde(default)]
     pub route: BTreeMap<String, Table>,

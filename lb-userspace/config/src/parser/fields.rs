@@ -14,11 +14,12 @@ use super::problem::{Problems, is_similar, suggest_word};
 
 /// Keys that need a table, each with an example. The error message shows the example if the value
 /// is not a table.
-const TABLE_EXAMPLES: [(&str, &str); 4] = [
+const TABLE_EXAMPLES: [(&str, &str); 5] = [
     ("login", "{ user = \"lb\", password_file = \"FILE\" }"),
     ("check", "{ type = \"http\", path = \"/health\" }"),
     ("role", "{ leader = \"/primary\", replica = \"/replica\" }"),
     ("source", "{ connections = 50 }"),
+    ("tls", "{ certificate = \"FILE\", key = \"FILE\" }"),
 ];
 
 /// A value with its position in the file.

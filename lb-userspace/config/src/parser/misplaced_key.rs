@@ -39,6 +39,8 @@ pub(crate) fn find_place(key: &str, found_in: &str) -> Option<&'static str> {
     let is_pool = found_in.starts_with("pool ");
     if EVERY_KEY.contains_key(key) {
         Some("it belongs at the top of the file, before the first table")
+    } else if key == "tls" {
+        Some("it belongs in check = { … } for the checks, or in [service.NAME] for clients")
     } else if in_tables("service", None) {
         Some("it belongs in [service.NAME]")
     } else if in_tables("pool", None) {

@@ -121,6 +121,7 @@ impl Systems {
                     service.remove("idle_timeout");
                 }
             }
+            add_server_tls_defaults(service, file.get("server_tls"), span);
             add_defaults(service, for_http, span, &[]);
             add_defaults(service, defaults.as_ref(), span, &[]);
         }
@@ -134,6 +135,23 @@ impl Systems {
                 .contains(&offset)
                 .then(|| format!("{message} ({hint})"))
         });
+    }
+}
+
+/// Adds the defaults of a system to `server_tls`, if the service turns that on.
+fn add_server_tls_defaults<'a>(
+    service: &mut DeTable<'a>,
+    defaults: Option<&Spanned<DeValue<'a>>>,
+    span: &Range<usize>,
+) {
+    let Some(value) = service.get_mut("server_tls") else {
+        return;
+    };
+    if value.get_ref().as_bool() == Some(true) {
+        *value.get_mut() = DeValue::Table(DeTable::new());
+    }
+    if let Some(table) = as_table_mut(value) {
+        add_defaults(table, defaults, span, &[]);
     }
 }
 

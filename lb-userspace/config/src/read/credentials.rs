@@ -27,29 +27,35 @@ pub(super) fn read_tls(fields: &mut Fields<'_>, key: &'static str) -> Option<Tls
     }
     let name = format!("{key} of {}", fields.name());
     let mut table = fields.subtable(value, name)?;
+    let tls = read_tls_keys(&mut table);
+    let required = table.read("required", value::boolean).unwrap_or(true);
+    table.report_unknown_keys();
+    Some(Tls { required, ..tls })
+}
+
+/// Reads the keys that checks and requests have in common.
+pub(super) fn read_tls_keys(table: &mut Fields<'_>) -> Tls {
     let ca_file = table.read_spanned("ca_file", parse_path);
     let certificate = table.read_spanned("certificate", parse_path);
     let private_key = table.read_spanned("key", parse_path);
     let server_name = table.read("server_name", server_name);
     let verify = table.read("verify", value::boolean).unwrap_or(true);
-    let required = table.read("required", value::boolean).unwrap_or(true);
     if let (Some(private_key), false) = (&private_key, table.has_similar_key("certificate")) {
         let reason = "key: the certificate is missing; add certificate = \"FILE\"";
-        fields.report(&private_key.span(), reason);
+        table.report(&private_key.span(), reason);
     }
     if let (Some(ca_file), false) = (&ca_file, verify) {
         let reason = "ca_file: no effect with verify = false; remove one of them";
-        fields.report(&ca_file.span(), reason);
+        table.report(&ca_file.span(), reason);
     }
-    table.report_unknown_keys();
-    Some(Tls {
+    Tls {
         ca_file: ca_file.map(file_reference),
         certificate: certificate.map(file_reference),
         key: private_key.map(file_reference),
         server_name,
         verify,
-        required,
-    })
+        required: true,
+    }
 }
 
 /// Reads `headers = { "X-Vault-Token" = { file = "…" } }`.

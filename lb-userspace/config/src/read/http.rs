@@ -1,6 +1,7 @@
 //! Reads the keys of a service in the mode `http`, and rejects those that cannot work in it.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -8,7 +9,8 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use super::pool::ParsedPool;
-use crate::model::{ForwardedFor, Mode, Route};
+use super::service_tls;
+use crate::model::{ForwardedFor, Mode, PortTls, Route, ServerTls};
 use crate::parser::fields::{Fields, type_name};
 use crate::parser::value;
 
@@ -25,6 +27,8 @@ pub(super) struct HttpKeys {
     pub(super) forwarded_for_except: Vec<IpNet>,
     pub(super) redirect_is_refusal: Option<bool>,
     pub(super) answer_timeout: Option<Duration>,
+    pub(super) tls: Option<Arc<PortTls>>,
+    pub(super) server_tls: Option<Arc<ServerTls>>,
 }
 
 pub(super) fn read(fields: &mut Fields<'_>, mode: Mode, pool: Option<&ParsedPool>) -> HttpKeys {
@@ -40,6 +44,9 @@ pub(super) fn read(fields: &mut Fields<'_>, mode: Mode, pool: Option<&ParsedPool
         ];
         let reason = "only a service that reads HTTP requests can use this; set mode = \"http\"";
         fields.report_unsupported_keys(&keys, reason);
+        let reason = "in this mode, TLS passes through from the clients to the servers; remove the \
+                      key, or set mode = \"http\"";
+        fields.report_unsupported_keys(&["tls", "server_tls"], reason);
         return HttpKeys::default();
     }
     report_kernel_settings(fields);
@@ -70,6 +77,8 @@ pub(super) fn read(fields: &mut Fields<'_>, mode: Mode, pool: Option<&ParsedPool
         forwarded_for_except,
         redirect_is_refusal: fields.read("redirect_is_refusal", value::boolean),
         answer_timeout: fields.read("answer_timeout", value::duration(ANSWER_TIMEOUT_RANGE)),
+        tls: service_tls::read_port(fields),
+        server_tls: service_tls::read_servers(fields, pool.map(|parsed| &parsed.pool)),
     }
 }
 
@@ -138,7 +147,7 @@ fn report_kernel_settings(fields: &Fields<'_>) {
     }
 }
 
-/// Reports a pool whose checks show that the port for clients does not speak plain HTTP.
+/// Reports a pool whose checks show that the port for clients does not speak the protocol of the service.
 fn report_other_protocol(fields: &Fields<'_>, parsed: &ParsedPool) {
     let (Some(mode), None) = (fields.peek("mode"), fields.peek("server_port")) else {
         return;
@@ -151,16 +160,18 @@ fn report_other_protocol(fields: &Fields<'_>, parsed: &ParsedPool) {
             .is_none_or(|port| Some(port) == first.host.port()),
         None => servers.any(|server| server.check_address == server.address),
     };
+    let server_tls = fields.peek("server_tls").map(Spanned::get_ref);
+    let is_plain = server_tls.is_none_or(|it| it.as_bool() == Some(false));
     let why = if pool.sessions.is_some() || pool.check.kind.protocol().is_some() {
-        "do not speak HTTP with their clients"
-    } else if pool.check.tls.is_some() && checks_client_port {
-        "need TLS, which this mode lacks"
+        "do not speak HTTP with their clients; remove mode = \"http\""
+    } else if pool.check.tls.is_some() && checks_client_port && is_plain {
+        "need TLS; add server_tls = true"
     } else {
         return;
     };
     let name = &pool.name;
     let reason = format!(
-        "mode: the servers of pool \"{name}\" {why}; remove mode = \"http\", or name their port for plain HTTP in server_port"
+        "mode: the servers of pool \"{name}\" {why}, or name their port for plain HTTP in server_port"
     );
     fields.report(&mode.span(), reason);
 }

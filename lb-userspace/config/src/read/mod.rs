@@ -17,6 +17,7 @@ mod pool;
 mod role;
 mod server;
 mod service;
+mod service_tls;
 mod sessions;
 mod single_pool;
 mod web;

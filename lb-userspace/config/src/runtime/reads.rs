@@ -41,6 +41,7 @@ impl Config {
                 source: SourceLimits::default(),
                 max_connections: None,
                 accept_proxy: Vec::new(),
+                tls: None,
                 ..service.clone()
             };
             added.insert(reads.name.clone(), reads);

@@ -119,6 +119,8 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         forwarded_for_except: Vec::new(),
         redirect_is_refusal: true,
         answer_timeout: None,
+        tls: None,
+        server_tls: None,
         on_idle: OnIdle::Reset,
         local_clients: Some(LocalPath::Connect),
         proxy_fallback: None,

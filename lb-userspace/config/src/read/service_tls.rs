@@ -1,0 +1,119 @@
+//! Reads `tls` and `server_tls` of a service.
+
+use std::sync::Arc;
+
+use toml::Spanned;
+
+use super::credentials::{file_reference, read_tls_keys};
+use crate::model::{Alpn, FileReference, Pool, PortTls, ServerTls, Tls};
+use crate::parser::fields::Fields;
+use crate::parser::value::{self, parse_path};
+
+/// Reads `tls`.
+pub(super) fn read_port(fields: &mut Fields<'_>) -> Option<Arc<PortTls>> {
+    let name = format!("tls of {}", fields.name());
+    let mut table = fields.table("tls", name)?;
+    let certificate = table.read_required("certificate", "certificate = \"FILE\"", parse_path);
+    let key = table.read_spanned("key", parse_path);
+    let client_ca_file = table.read_spanned("client_ca_file", parse_path);
+    let mut alpn = Vec::new();
+    for protocol in table.read_list("alpn", value::word::<Alpn>) {
+        if alpn.contains(protocol.get_ref()) {
+            let reason = format!(
+                "alpn: \"{}\" is a duplicate; remove one",
+                protocol.get_ref()
+            );
+            table.report(&protocol.span(), reason);
+        }
+        alpn.push(protocol.into_inner());
+    }
+    if alpn.is_empty() {
+        alpn.extend(PortTls::ALPN);
+    }
+    table.report_unknown_keys();
+    Some(Arc::new(PortTls {
+        certificate: file_reference(certificate?),
+        key: key.map(file_reference),
+        client_ca_file: client_ca_file.map(file_reference),
+        alpn,
+    }))
+}
+
+/// Reads `server_tls`, and adds what it inherits from the checks of `pool`.
+pub(super) fn read_servers(fields: &mut Fields<'_>, pool: Option<&Pool>) -> Option<Arc<ServerTls>> {
+    let value = fields.value("server_tls")?;
+    let mut servers = if value.get_ref().is_table() {
+        let table = fields.subtable(value, format!("server_tls of {}", fields.name()))?;
+        let port = fields.peek("tls").map(Spanned::get_ref);
+        let verifies_clients = port.is_some_and(|it| it.get("client_ca_file").is_some());
+        read_table(table, verifies_clients, pool)
+    } else {
+        let is_enabled = fields.read("server_tls", |value| {
+            value::boolean(value)
+                .map_err(|error| format!("{error}; write true, or {{ ca_file = \"FILE\" }}"))
+        });
+        is_enabled?.then(ServerTls::default)?
+    };
+    if let Some(checks) = pool.and_then(|pool| pool.check.tls.as_ref()) {
+        inherit(&mut servers.tls, checks);
+    }
+    Some(Arc::new(servers))
+}
+
+/// Only copies how servers are recognized. The certificate of the checks has their rights, and
+/// `verify = false` for a status page is no decision about the requests of clients.
+fn inherit(own: &mut Tls, checks: &Tls) {
+    if own.verify && own.ca_file.is_none() {
+        own.ca_file.clone_from(&checks.ca_file);
+    }
+    if own.server_name.is_none() {
+        own.server_name.clone_from(&checks.server_name);
+    }
+}
+
+fn read_table(mut table: Fields<'_>, verifies_clients: bool, pool: Option<&Pool>) -> ServerTls {
+    let tls = read_tls_keys(&mut table);
+    let mut flag = |key| table.read(key, value::boolean).unwrap_or_default();
+    let servers = ServerTls {
+        tls,
+        admit_anyone: flag("admit_anyone"),
+        refuses_common_name: flag("refuse_common_name"),
+        refuses_certificate_login: flag("refuse_certificate_login"),
+    };
+    table.report_unknown_keys();
+    if let Some(certificate) = &servers.tls.certificate {
+        let span = certificate.offset..certificate.offset;
+        if pool.is_some_and(|pool| is_for_checks(certificate, pool)) {
+            table.report(&span, explain_shared_certificate(&servers));
+        }
+        if !verifies_clients && !servers.admit_anyone {
+            let reason = "certificate: the servers would accept each client of this port with it; \
+                          verify the clients with tls.client_ca_file, or add admit_anyone = true if \
+                          the servers give this certificate no rights";
+            table.report(&span, reason);
+        }
+    } else if servers.admit_anyone && !table.has_similar_key("certificate") {
+        let reason = "no effect without certificate; add certificate = \"FILE\", or remove it";
+        table.report_unsupported_keys(&["admit_anyone"], reason);
+    }
+    servers
+}
+
+fn is_for_checks(certificate: &FileReference, pool: &Pool) -> bool {
+    let mut settings = [&pool.check.tls, &pool.check.agent.tls]
+        .into_iter()
+        .flatten();
+    settings.any(|tls| tls.certificate.as_ref() == Some(certificate))
+}
+
+fn explain_shared_certificate(servers: &ServerTls) -> String {
+    let without_name = match servers.refuses_common_name {
+        true => " and without a CN",
+        false => "",
+    };
+    format!(
+        "certificate: the checks use this file, so each client would get their rights; give the \
+         requests their own certificate, without rights{without_name}. Clients that log in with a \
+         certificate need a service without mode = \"http\""
+    )
+}
