@@ -10,7 +10,7 @@
 //! | `message` | heads and the framing of bodies, without IO |
 //! | `decision` | read or write, the repeats, and the search for a server, without IO |
 //! | `service` | what all threads share: settings, counters, memory and descriptors |
-//! | `transport` | sockets |
+//! | `transport` | sockets, with or without TLS |
 //! | `request` | one request in either version, and its place in a thread |
 //! | `http1`, `http2` | a client's connection, and an attempt at a server |
 //! | `threads` | workers, accepting, and the interface for the proxy |

@@ -2,7 +2,7 @@
 
 use fastrand::Rng;
 use lb_config::ForwardedFor;
-use lb_http::message::{AnswerHead, Body, Invalid, RequestHead};
+use lb_http::message::{AnswerHead, Body, Invalid, Origin, RequestHead};
 
 use super::{CLIENT, Request, Side};
 
@@ -109,7 +109,10 @@ fn parse_request(request: Request) -> RequestHead {
         Request::LastGet => "GET / HTTP/1.1\nHost: a\nConnection: close\n\n",
         Request::Http10Get => "GET / HTTP/1.0\nHost: a\nConnection: keep-alive\n\n",
     };
-    let parsed = RequestHead::parse(head.as_bytes(), ForwardedFor::Off, CLIENT.into());
+    let parsed = RequestHead::parse(
+        head.as_bytes(),
+        &Origin::plain(CLIENT.into(), ForwardedFor::Off),
+    );
     parsed.ok().flatten().expect("the request is valid").0
 }
 
@@ -126,7 +129,8 @@ struct Relay<'a> {
 impl Relay<'_> {
     /// Returns whether the connections of the client and of the server end.
     fn pass_request(&mut self, rule: ForwardedFor) -> Result<(bool, bool), End> {
-        let head = self.read_head(|buffer| RequestHead::parse(buffer, rule, CLIENT.into()))?;
+        let head = self
+            .read_head(|buffer| RequestHead::parse(buffer, &Origin::plain(CLIENT.into(), rule)))?;
         self.output.extend(&head.bytes);
         self.pass_body(head.body)?;
         Ok((head.closes_client, head.closes_server))

@@ -49,6 +49,16 @@ impl Paths {
     }
 }
 
+/// Returns true for Vault's login by certificate at its usual mount, in any namespace.
+pub(crate) fn is_certificate_login(path: &[u8]) -> bool {
+    let path = Vec::from_iter(percent_decode(path)).to_ascii_lowercase();
+    let segments = path.split(|&byte| byte == b'/');
+    let segments = Vec::from_iter(segments.filter(|it| !matches!(*it, b"" | b".")));
+    segments
+        .windows(3)
+        .any(|it| it == [&b"auth"[..], b"cert", b"login"])
+}
+
 /// Returns true if `path` begins with the segments of `prefix`. Some servers ignore the case.
 fn is_below(path: &[u8], prefix: &[u8], kind: Kind) -> bool {
     path.split_at_checked(prefix.len())
@@ -137,6 +147,18 @@ mod tests {
                 Write,
                 "{path}"
             );
+        }
+    }
+
+    #[test]
+    fn only_the_login_of_the_method_cert_is_one() {
+        for (path, expected) in [
+            ("/v1/auth/cert/login", true),
+            ("/v1/team//auth/%43ert/./login/", true),
+            ("/v1/auth/cert/certs/web", false),
+            ("/v1/auth/userpass/login/cert", false),
+        ] {
+            assert_eq!(is_certificate_login(path.as_bytes()), expected, "{path}");
         }
     }
 

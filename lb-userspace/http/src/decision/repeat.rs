@@ -109,9 +109,14 @@ pub(crate) fn failure_in_head(
         _ => {
             let [scheme, authority, rest] = target::split_url(answer.redirect.as_deref()?)?;
             let authority = str::from_utf8(authority).ok()?.to_ascii_lowercase();
-            let is_at_server = scheme.eq_ignore_ascii_case(b"http")
-                && rest == target::path_and_query(target)
-                && (servers.contains(&authority) || servers.contains(&format!("{authority}:80")));
+            let port = match &*scheme.to_ascii_lowercase() {
+                b"http" => 80,
+                b"https" => 443,
+                _ => return None,
+            };
+            let is_at_server = rest == target::path_and_query(target)
+                && (servers.contains(&authority)
+                    || servers.contains(&format!("{authority}:{port}")));
             is_at_server.then_some(Failure::Refused)
         }
     }

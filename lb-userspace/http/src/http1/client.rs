@@ -88,6 +88,11 @@ impl<'a> Client<'a> {
     /// Must be called before the task waits. `others` is the memory of its request outside of this value.
     pub(super) fn account(&mut self, others: usize) {
         let bytes = self.input.capacity() + self.output.capacity() + others;
+        // Bytes that wait are also kept in their encrypted form.
+        let bytes = match self.socket.is_encrypted() || self.session.settings.borrow().has_tls() {
+            true => 2 * bytes,
+            false => bytes,
+        };
         self.session
             .hold(&mut self.holding, bytes, self.socket.progress());
     }

@@ -13,7 +13,7 @@ use tokio::time::{Sleep, sleep};
 
 use super::client::Client;
 use super::{consume, exchange, is_worth_parsing};
-use crate::message::{HEAD_MAX, OwnError, RequestHead, count_empty_lines};
+use crate::message::{HEAD_MAX, OwnError, RequestHead, TLS_HANDSHAKE, count_empty_lines};
 use crate::request::{End, HEAD_TIME, Idleness, Order, Request, Session};
 use crate::transport::Socket;
 
@@ -23,12 +23,6 @@ const HEAD_READ: usize = 16 << 10;
 /// A FIN does not show whether a client has given up, or still reads. If it follows the request within this
 /// time, it is taken for the end of the request.
 const HALF_CLOSE_TIME: Duration = Duration::from_millis(200);
-
-/// A connection that has been idle for this time makes room for a new client.
-const YIELD_TIME: Duration = Duration::from_millis(450);
-
-/// The first byte of a TLS handshake.
-const TLS_HANDSHAKE: u8 = 0x16;
 
 /// The start of the preface of HTTP/2, up to the first byte that HTTP/1 cannot have.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2";
@@ -134,20 +128,9 @@ impl HeadReader {
                 .map(|()| Err(End::Reject(OwnError::SLOW_HEAD)));
         }
         self.deadline = None;
-        let settings = client.session.settings.borrow();
-        let silence = idleness.poll_silence(context, client.socket, settings.idle_timeout);
-        let must_yield = silence >= YIELD_TIME && {
-            let notified = || Box::pin(settings.state.needs_room.clone().notified_owned());
-            self.needs_room
-                .get_or_insert_with(notified)
-                .as_mut()
-                .poll(context)
-                .is_ready()
-        };
-        match must_yield || silence >= settings.idle_timeout {
-            true => Poll::Ready(Err(End::Close)),
-            false => Poll::Pending,
-        }
+        let expiry =
+            idleness.poll_expiry(context, client.socket, client.session, &mut self.needs_room);
+        expiry.map(|()| Err(End::Close))
     }
 
     fn parse(&mut self, client: &mut Client<'_>) -> Result<Option<RequestHead>, End> {
@@ -159,20 +142,17 @@ impl HeadReader {
         if let empty @ 1.. = count_empty_lines(input) {
             consume(input, empty);
         }
-        let (settings, address) = (
-            client.session.settings.borrow(),
-            client.session.addresses.get().client.ip(),
-        );
-        let address = address.to_canonical();
-        match RequestHead::parse(input, settings.forwarded_for(address), address) {
+        let session = client.session;
+        match RequestHead::parse(input, &session.origin()) {
             Ok(parsed) => Ok(parsed.map(|(head, length)| {
                 consume(input, length);
                 head
             })),
             Err(_) if input.starts_with(HTTP2_PREFACE) => Err(End::Http2),
             Err(invalid) => {
-                if input.first() == Some(&TLS_HANDSHAKE) {
-                    *settings.state.tls_client.lock() = Some((address, Instant::now()));
+                if input.first() == Some(&TLS_HANDSHAKE) && !session.has_tls() {
+                    *session.settings().state.tls_client.lock() =
+                        Some((session.client(), Instant::now()));
                 }
                 Err(End::Reject(invalid.into()))
             }

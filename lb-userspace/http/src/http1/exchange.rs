@@ -4,11 +4,12 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
 
 use http::StatusCode;
+use lb_config::Alpn;
 
 use super::answer::{Answer, Cut};
 use super::client::Client;
 use super::upload::Upload;
-use super::{consume, is_worth_parsing};
+use super::{consume, is_worth_parsing, tunnel};
 use crate::decision::{Failure, Kind, Reuse};
 use crate::message::{ANSWER_HEAD_MAX, AnswerHead, OwnError, RequestHead};
 use crate::request::{Attempt, End, Outcome, Request, Sender, Upgraded, forward};
@@ -53,7 +54,11 @@ pub(super) async fn run<'a>(
     };
     request.begin_answer(answer.head.summary.status);
     if answer.head.status == StatusCode::SWITCHING_PROTOCOLS {
-        return Some(exchange.upgrade(answer).unwrap_or(End::Reset));
+        return Some(
+            Box::pin(exchange.upgrade(answer))
+                .await
+                .unwrap_or(End::Reset),
+        );
     }
     exchange.upload.end_attempts();
     exchange.kept_size = 0;
@@ -83,10 +88,7 @@ impl Sender for Exchange<'_, '_> {
         let (mut server, handshake) = match self.take_idle(attempt) {
             Some(server) => (server, None),
             None => {
-                let shared = &session.thread.shared;
-                let open = async |header: &[u8]| {
-                    ServerSocket::connect(shared, attempt.server, header).await
-                };
+                let open = async || attempt.open_socket(Alpn::Http1).await;
                 match Box::pin(attempt.connect(open)).await {
                     Ok((server, time)) => (server, Some(time)),
                     Err(outcome) => return outcome,
@@ -110,6 +112,13 @@ impl Sender for Exchange<'_, '_> {
         let head = match head.await {
             Ok(head) => head,
             Err(NoHead::Client) => return Outcome::Ended(OwnError::BAD_REQUEST),
+            Err(_) if server.socket.with_tls(|it| it.is_refused()) == Some(true) => {
+                request.count_as_unsent();
+                return match self.upload.is_repeatable() {
+                    true => Failure::Unsent.into(),
+                    false => Outcome::Ended(OwnError::CERTIFICATE_REFUSED),
+                };
+            }
             // A frame SETTINGS or GOAWAY.
             Err(_) if matches!(input[..], [0, _, _, 4 | 7, 0, 0, 0, 0, 0, ..]) => {
                 request.count_as_unsent();
@@ -152,14 +161,14 @@ impl Exchange<'_, '_> {
         let session = self.request.session;
         // A login would be lost with its connection.
         if session.login.get().is_some() {
-            return session.idle.take(attempt.server, false);
+            return session.idle.take(attempt.peer, false);
         }
         if attempt.needs_new_connection {
             return None;
         }
         let must_be_fresh = self.request.kind == Kind::Write || !attempt.may_repeat;
-        match session.idle.take(attempt.server, must_be_fresh) {
-            None if !self.is_private() => session.thread.idle.take(attempt.server, must_be_fresh),
+        match session.idle.take(attempt.peer, must_be_fresh) {
+            None if !self.is_private() => session.thread.idle.take(attempt.peer, must_be_fresh),
             own => own,
         }
     }
@@ -263,7 +272,7 @@ impl Exchange<'_, '_> {
 
     /// Returns true if the connection must end for a reason of `lb`. The rest of a body may never be read.
     fn is_last(&self) -> bool {
-        self.request.is_uploading.get() || self.request.session.order().is_some()
+        self.request.is_uploading.get() || self.request.session.is_ending()
     }
 
     fn close(&self) -> End {
@@ -285,19 +294,22 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Returns the end with which the proxy gets both connections, and all bytes that are on their way.
-    fn upgrade(&mut self, mut answer: Answer) -> Option<End> {
-        self.client
+    /// Relays a connection with TLS. Otherwise, returns the end with which the proxy gets both connections, and
+    /// all bytes that are on their way.
+    async fn upgrade(&mut self, mut answer: Answer) -> Option<End> {
+        let (client, server) = (&mut *self.client, answer.server?);
+        client
             .input
             .splice(..0, self.upload.unsent().iter().copied());
+        let from_server = [client.take_output(), answer.head.finish(), answer.input].concat();
+        if client.socket.is_encrypted() || server.socket.is_encrypted() {
+            self.upload.end_attempts();
+            let first = [std::mem::take(client.input), from_server];
+            return Some(tunnel::relay(client, self.request, &server, first).await);
+        }
         Some(End::Upgrade(Box::new(Upgraded {
-            from_server: [
-                self.client.take_output(),
-                answer.head.finish(),
-                answer.input,
-            ]
-            .concat(),
-            server: answer.server?,
+            from_server,
+            server,
             lease: self.request.take_lease()?,
         })))
     }

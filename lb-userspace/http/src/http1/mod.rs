@@ -7,6 +7,7 @@ mod answer;
 mod client;
 mod connection;
 mod exchange;
+mod tunnel;
 mod upload;
 
 pub(crate) use connection::serve;

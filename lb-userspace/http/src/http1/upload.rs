@@ -156,7 +156,11 @@ impl<'a> Upload<'a> {
                     false => break,
                 }
             }
-            match server.poll_send(context, self.unsent(), false) {
+            let sent = server.poll_send(context, self.unsent(), false);
+            if server.with_tls(|it| it.is_writing()) == Some(true) {
+                request.count_sent(0);
+            }
+            match sent {
                 Poll::Pending => break,
                 Poll::Ready(Err(_)) => self.is_rejected = true,
                 Poll::Ready(Ok(length)) => {

@@ -62,12 +62,10 @@ impl<'a> Call<'a> {
 
     async fn send_stream(&self, attempt: &Attempt<'_>) -> Outcome<Answer> {
         let request = attempt.request;
-        let (channel, handshake) = match self.channels.take(attempt.server) {
+        let (channel, handshake) = match self.channels.take(attempt.peer) {
             Some(channel) => (channel, None),
             None => {
-                let shared = &request.session.thread.shared;
-                let open =
-                    async |header: &[u8]| self.channels.open(shared, attempt.server, header).await;
+                let open = async || self.channels.open(attempt).await;
                 match Box::pin(attempt.connect(open)).await {
                     Ok((channel, time)) => (channel, Some(time)),
                     Err(outcome) => return outcome,

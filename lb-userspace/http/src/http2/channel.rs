@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use h2::client::{Builder, Connection, SendRequest};
+use lb_config::Alpn;
 use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
@@ -20,15 +21,15 @@ use tokio::time::{Instant, sleep, timeout};
 use super::pipe::Part;
 use super::windows::{CONNECTION_WINDOW, Windows};
 use crate::message::ANSWER_HEAD_MAX;
-use crate::service::Shared;
-use crate::transport::{ConnectError, IDLE_TIME, ServerSocket, ServerStream};
+use crate::request::Attempt;
+use crate::transport::{ConnectError, IDLE_TIME, Peer, ServerSocket, ServerStream, TLS_ERROR};
 
 /// Time for the last frames of a connection. Then the server gets a RST.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
 /// A connection to a server. Its task has one reference to it, and each of its streams has one.
 pub(super) struct Channel {
-    server: SocketAddr,
+    server: Peer,
     /// The address and port that the server sees.
     pub(super) source: SocketAddr,
     pub(super) sender: RefCell<SendRequest<Part>>,
@@ -54,7 +55,7 @@ impl Channel {
         socket: Box<ServerSocket>,
         windows: Rc<Windows>,
     ) -> Result<Rc<Self>, ConnectError> {
-        let (server, source, window) = (socket.server, socket.source, windows.size());
+        let (server, source, window) = (socket.peer, socket.source, windows.size());
         let handshake = Builder::new()
             .enable_push(false)
             // An answer that crosses a cancellation would count as an error, and end the connection.
@@ -66,7 +67,10 @@ impl Channel {
             .handshake(ServerStream::new(socket));
         let (sender, mut connection) = handshake.await.or(Err(ConnectError::Local))?;
         poll_fn(|context| match Pin::new(&mut connection).poll(context) {
-            Poll::Ready(_) => Poll::Ready(Err(ConnectError::NoHttp2)),
+            Poll::Ready(Err(error)) if error.get_io().is_some_and(|it| it.kind() == TLS_ERROR) => {
+                Poll::Ready(Err(ConnectError::Tls))
+            }
+            Poll::Ready(_) => Poll::Ready(Err(ConnectError::OtherVersion(Alpn::Http2))),
             Poll::Pending if sender.current_max_send_streams() == 0 => Poll::Pending,
             Poll::Pending => Poll::Ready(Ok(())),
         })
@@ -169,7 +173,7 @@ impl Channels {
     }
 
     /// Returns a channel on which the server allows another stream.
-    pub(super) fn take(&self, server: SocketAddr) -> Option<Rc<Channel>> {
+    pub(super) fn take(&self, server: Peer) -> Option<Rc<Channel>> {
         let all = self.all.borrow();
         let channel = all.iter().filter_map(Weak::upgrade).find(|channel| {
             let streams_with_this = Rc::strong_count(channel) - 1;
@@ -181,19 +185,14 @@ impl Channels {
         Some(channel)
     }
 
-    /// Returns a channel after `take` has found none. A new one begins with `header`.
-    pub(super) async fn open(
-        &self,
-        shared: &Shared,
-        server: SocketAddr,
-        header: &[u8],
-    ) -> Result<Rc<Channel>, ConnectError> {
-        let turn = Rc::clone(self.turns.borrow_mut().entry(server).or_default());
+    /// Returns a channel after `take` has found none.
+    pub(super) async fn open(&self, attempt: &Attempt<'_>) -> Result<Rc<Channel>, ConnectError> {
+        let turn = Rc::clone(self.turns.borrow_mut().entry(attempt.server).or_default());
         let _turn = turn.lock().await;
-        if let Some(channel) = self.take(server) {
+        if let Some(channel) = self.take(attempt.peer) {
             return Ok(channel);
         }
-        let socket = ServerSocket::connect(shared, server, header).await?;
+        let socket = attempt.open_socket(Alpn::Http2).await?;
         // The future is large, and each stream that waits for its turn would have room for it.
         let channel = Box::pin(Channel::open(socket, Rc::clone(&self.windows))).await?;
         let mut all = self.all.borrow_mut();

@@ -94,7 +94,9 @@ pub(crate) async fn serve(session: &Rc<Session>, socket: &Socket, pending: Vec<u
             socket,
             pending: pending.into(),
         });
-    session.activity.set(Activity::Multiplexed(None));
+    // A handshake of TLS can end while the agent stops, which then has to wait for the first streams.
+    let stopping_since = (session.thread.stage() >= Stage::Holding).then(Instant::now);
+    session.activity.set(Activity::Multiplexed(stopping_since));
     let Ok(Ok(h2)) = Box::pin(timeout(HEAD_TIME, handshake)).await else {
         return End::Reset;
     };
@@ -132,7 +134,7 @@ impl Connection<'_> {
             let must_close = match session.order() {
                 Some(Order::Reset) => return Poll::Ready(End::Reset),
                 Some(Order::Close) => true,
-                None => session.thread.stage() != Stage::Serving,
+                None => session.thread.stage() >= Stage::Holding,
             };
             if must_close && matches!(self.state, State::Open) {
                 self.h2.graceful_shutdown();
@@ -227,7 +229,16 @@ impl Streams {
         spawn_local(Box::pin(async move {
             let session = streams.connection.start_stream().await;
             let (channels, leftovers) = (&streams.channels, &streams.leftovers);
-            match stream::serve(&session, channels, leftovers, request, respond).await {
+            match stream::serve(
+                &session,
+                &streams.connection,
+                channels,
+                leftovers,
+                request,
+                respond,
+            )
+            .await
+            {
                 Ok(()) => streams.unwritten.update(|it| it.saturating_add(1)),
                 Err(_) => streams.count_cancel(),
             }

@@ -1,4 +1,4 @@
-//! HTTP/2 without TLS, on h2.
+//! HTTP/2, on h2.
 //!
 //! A `connection` accepts the streams, each of which has its own task. A `stream` makes its `call` over a
 //! `channel` to a server, and a `pipe` sends each body that is `received`. `windows` limits what they hold.

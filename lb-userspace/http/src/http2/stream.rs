@@ -10,7 +10,6 @@ use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
 use http::header::{EXPECT, HOST};
 use http::{Method, Response, StatusCode};
-use lb_config::ForwardedFor;
 use tokio::time::{Sleep, sleep_until};
 
 use super::call::{Answer, Call};
@@ -18,7 +17,7 @@ use super::channel::Channels;
 use super::pipe::{Break, Leftovers, Part, Pipe};
 use super::size_of_fields;
 use super::upload::Upload;
-use crate::message::{OwnError, forwarded_for, grpc};
+use crate::message::{OwnError, grpc};
 use crate::request::{Activity, FINISH_TIME, Order, Request, Session, Stage, forward};
 use crate::service::{Holding, Reservation};
 
@@ -47,6 +46,7 @@ struct Stream<'a> {
 /// Answers the request of a stream.
 pub(super) async fn serve(
     session: &Session,
+    connection: &Session,
     channels: &Channels,
     leftovers: &Leftovers,
     request: http::Request<RecvStream>,
@@ -61,16 +61,18 @@ pub(super) async fn serve(
         time_limit: TimeLimit::new(FINISH_TIME),
     };
     let request = Request::start(session, &head.method, head.uri.path().as_bytes(), false);
-    let client = session.addresses.get().client.ip().to_canonical();
-    let rule = request.settings.forwarded_for(client);
-    forwarded_for::apply(&mut head.headers, rule, client);
+    let reserved = {
+        let origin = connection.origin();
+        origin.apply(&mut head.headers);
+        origin.reserved()
+    };
     stream.invite_body(&mut head.headers);
     request.is_uploading.set(!body.is_end_stream());
     let upload = || {
         Upload::new(
             body,
             [&shared.copies, &channels.windows.copies].map(Reservation::new),
-            rule == ForwardedFor::Replace,
+            reserved,
         )
     };
     let call = Call {

@@ -9,7 +9,7 @@ use http::header::CONTENT_LENGTH;
 
 use super::pipe::{Break, Part, Pipe};
 use super::received::Received;
-use crate::message::{forwarded_for, grpc};
+use crate::message::{Reserved, grpc};
 use crate::request::{COPY_MAX, Request};
 use crate::service::Reservation;
 
@@ -20,22 +20,22 @@ pub(super) struct Upload<'a> {
     /// All that was taken from `body`, unless that is too much for the agent or for the client's connection.
     copy: Option<(Vec<u8>, [Reservation<'a>; 2])>,
     taken: usize,
-    /// Some servers add the trailers to the headers.
-    removes_forwarded_for: bool,
+    /// The fields that are removed from its trailers.
+    reserved: Reserved,
 }
 
 impl<'a> Upload<'a> {
     pub(super) const fn new(
         body: RecvStream,
         copy: [Reservation<'a>; 2],
-        removes_forwarded_for: bool,
+        reserved: Reserved,
     ) -> Self {
         Self {
             body: Received::new(body),
             pipe: None,
             copy: Some((Vec::new(), copy)),
             taken: 0,
-            removes_forwarded_for,
+            reserved,
         }
     }
 
@@ -110,10 +110,8 @@ impl<'a> Upload<'a> {
     /// Takes what has arrived, and sends it if there is a server.
     pub(super) fn drive(&mut self, context: &mut Context<'_>, request: &Request<'_>) {
         self.body.gather(context);
-        if let (true, Some(Ok(Some(trailers)))) =
-            (self.removes_forwarded_for, &mut self.body.ending)
-        {
-            forwarded_for::remove(trailers);
+        if let Some(Ok(Some(trailers))) = &mut self.body.ending {
+            self.reserved.remove(trailers);
         }
         let Some(pipe) = &mut self.pipe else { return };
         let sent = pipe.drive(context, &mut self.body, |part| {

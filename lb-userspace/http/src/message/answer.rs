@@ -230,6 +230,7 @@ mod tests {
     use lb_config::ForwardedFor;
 
     use super::*;
+    use crate::message::Origin;
 
     const GET: &str = "GET / HTTP/1.1";
     const OLD_GET: &str = "GET / HTTP/1.0|connection: keep-alive";
@@ -237,7 +238,10 @@ mod tests {
     /// Returns what the client gets if the server sends `answer` and closes. `|` ends a line.
     fn forward(request: &str, answer: &str) -> Result<String, Invalid> {
         let [request, answer] = [&format!("{request}||"), answer].map(|it| it.replace('|', "\r\n"));
-        let parsed = RequestHead::parse(request.as_bytes(), ForwardedFor::Off, [0; 4].into());
+        let parsed = RequestHead::parse(
+            request.as_bytes(),
+            &Origin::plain([0; 4].into(), ForwardedFor::Off),
+        );
         let (mut head, length) =
             AnswerHead::parse(answer.as_bytes(), &parsed?.unwrap().0)?.unwrap();
         let mut output = head.finish();
@@ -309,7 +313,10 @@ mod tests {
 
     #[test]
     fn a_204_that_announces_a_body_ends_the_connection_of_its_server() {
-        let request = RequestHead::parse(b"GET / HTTP/1.1\n\n", ForwardedFor::Off, [0; 4].into());
+        let request = RequestHead::parse(
+            b"GET / HTTP/1.1\n\n",
+            &Origin::plain([0; 4].into(), ForwardedFor::Off),
+        );
         let (request, _) = request.unwrap().unwrap();
         for (field, closes) in [
             ("a: b", false),

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use httparse::{EMPTY_HEADER, Status};
 
 use super::fields::{FIELDS_MAX, Name, write_field};
-use super::{HEAD_MAX, Invalid, forwarded_for, head_length, truncate};
+use super::{HEAD_MAX, Invalid, Reserved, head_length, truncate};
 
 /// The longest line with the size of a chunk and its extensions.
 const SIZE_LINE_MAX: usize = 16 << 10;
@@ -15,8 +15,8 @@ const SIZE_LINE_MAX: usize = 16 << 10;
 pub struct Body {
     state: State,
     writes_chunks: bool,
-    /// Some servers add the trailers to the headers.
-    removes_forwarded_for: bool,
+    /// The fields that are removed from its trailers.
+    reserved: Option<Reserved>,
     /// The bytes so far, without the framing.
     data_length: u64,
 }
@@ -40,7 +40,7 @@ impl Body {
         Self {
             state,
             writes_chunks,
-            removes_forwarded_for: false,
+            reserved: None,
             data_length: 0,
         }
     }
@@ -57,9 +57,9 @@ impl Body {
         Self::new(State::ChunkSize, writes_chunks)
     }
 
-    pub(super) const fn chunks_of_request(removes_forwarded_for: bool) -> Self {
+    pub(super) const fn chunks_of_request(reserved: Reserved) -> Self {
         Self {
-            removes_forwarded_for,
+            reserved: Some(reserved),
             ..Self::new(State::ChunkSize, true)
         }
     }
@@ -192,8 +192,7 @@ impl Body {
             output.extend_from_slice(b"0\r\n");
             for field in fields {
                 let name = Name::of(field);
-                let is_forged =
-                    self.removes_forwarded_for && forwarded_for::is_spelling(field.name);
+                let is_forged = self.reserved.is_some_and(|it| it.has(field.name));
                 if !name.is_hop() && !name.is_essential() && !is_forged {
                     write_field(output, field.name, field.value);
                 }
@@ -245,8 +244,14 @@ mod tests {
 
     /// Passes chunks byte by byte. `|` ends a line.
     fn forward(input: &str) -> Result<String, Invalid> {
-        let (mut body, mut unused, mut output) =
-            (Body::chunks_of_request(true), Vec::new(), Vec::new());
+        let (mut body, mut unused, mut output) = (
+            Body::chunks_of_request(Reserved {
+                forwarded_for: true,
+                ..Reserved::default()
+            }),
+            Vec::new(),
+            Vec::new(),
+        );
         for byte in input.replace('|', "\r\n").bytes() {
             unused.push(byte);
             let used = body.pass(&unused, &mut output)?;

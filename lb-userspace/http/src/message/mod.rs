@@ -6,8 +6,8 @@
 mod answer;
 mod body;
 mod fields;
-pub(crate) mod forwarded_for;
 pub(crate) mod grpc;
+mod origin;
 mod own_error;
 mod request;
 mod summary;
@@ -15,9 +15,14 @@ pub(crate) mod target;
 
 pub use answer::AnswerHead;
 pub use body::Body;
+pub use origin::Origin;
+pub(crate) use origin::{Reserved, encode_certificate};
 pub(crate) use own_error::{Explained, OwnError};
 pub use request::RequestHead;
 pub(crate) use summary::Summary;
+
+/// The first byte of a TLS handshake.
+pub(crate) const TLS_HANDSHAKE: u8 = 0x16;
 
 /// The largest head of a request, and the largest trailers.
 pub(crate) const HEAD_MAX: usize = 64 << 10;

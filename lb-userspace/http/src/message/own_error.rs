@@ -37,6 +37,21 @@ impl OwnError {
         "http_request_denied",
         "lb opens no tunnels",
     );
+    pub(crate) const NEEDS_TLS: Self = Self::new(
+        StatusCode::BAD_REQUEST,
+        "http_request_error",
+        "this port only speaks TLS; use https://",
+    );
+    pub(crate) const CERTIFICATE_LOGIN: Self = Self::new(
+        StatusCode::FORBIDDEN,
+        "http_request_denied",
+        "the server would see the certificate of lb; log in by certificate at a port of layer 4",
+    );
+    pub(crate) const CERTIFICATE_REFUSED: Self = Self::new(
+        StatusCode::BAD_GATEWAY,
+        "tls_alert_received",
+        "the server has refused the certificate of lb",
+    );
     pub(crate) const SLOW_HEAD: Self = Self::new(
         StatusCode::REQUEST_TIMEOUT,
         "http_request_error",
@@ -92,7 +107,7 @@ impl OwnError {
     pub(crate) const NO_HTTP2: Self = Self::new(
         StatusCode::BAD_GATEWAY,
         "http_protocol_error",
-        "the server does not speak HTTP/2 without TLS; use HTTP/1.1, or the server's port for gRPC",
+        "the server does not speak HTTP/2 at this port; use HTTP/1.1, or the server's port for gRPC",
     );
     pub(crate) const ONLY_HTTP2: Self = Self::new(
         StatusCode::BAD_GATEWAY,

@@ -1,7 +1,6 @@
 //! The head of a request in HTTP/1.
 
 use std::mem::MaybeUninit;
-use std::net::IpAddr;
 use std::ops::Range;
 
 use http::Method;
@@ -10,7 +9,7 @@ use lb_config::ForwardedFor;
 
 use super::fields::{FIELDS_MAX, Name, Options, add_length, tokens, write_field, write_length};
 use super::{
-    Body, HEAD_MAX, Invalid, count_empty_lines, forwarded_for, head_length, target, truncate,
+    Body, HEAD_MAX, Invalid, Origin, count_empty_lines, head_length, origin, target, truncate,
 };
 
 /// A head that a client has sent.
@@ -50,20 +49,15 @@ struct Facts<'a> {
 }
 
 impl RequestHead {
-    /// Returns the head at the start of `input` and its length there, or `None` if it is incomplete. `rule`
-    /// says what `X-Forwarded-For` gets from the address of the `client`.
+    /// Returns the head at the start of `input` and its length there, or `None` if it is incomplete.
     ///
     /// # Errors
     /// The request must reach no server, and its connection must end.
-    pub fn parse(
-        input: &[u8],
-        rule: ForwardedFor,
-        client: IpAddr,
-    ) -> Result<Option<(Self, usize)>, Invalid> {
+    pub fn parse(input: &[u8], origin: &Origin) -> Result<Option<(Self, usize)>, Invalid> {
         let input = truncate(input, HEAD_MAX);
-        match Self::parse_as(input, input, rule, client) {
+        match Self::parse_as(input, input, origin) {
             // httparse demands UTF-8 in a target, but some clients send other encodings.
-            Err(Invalid::Malformed) => Self::parse_as(&mask_first_line(input), input, rule, client),
+            Err(Invalid::Malformed) => Self::parse_as(&mask_first_line(input), input, origin),
             result => result,
         }
     }
@@ -72,8 +66,7 @@ impl RequestHead {
     fn parse_as(
         input: &[u8],
         original: &[u8],
-        rule: ForwardedFor,
-        client: IpAddr,
+        origin: &Origin,
     ) -> Result<Option<(Self, usize)>, Invalid> {
         let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
         let mut parsed = httparse::Request::new(&mut []);
@@ -105,7 +98,7 @@ impl RequestHead {
         } else {
             b" HTTP/1.1\r\n"
         });
-        facts.write_fields(parsed.headers, (rule, client), &mut bytes);
+        facts.write_fields(parsed.headers, origin, &mut bytes);
         if is_upgrade {
             write_field(&mut bytes, "upgrade", &facts.protocols.join(&b", "[..]));
             write_field(&mut bytes, "connection", b"Upgrade");
@@ -118,7 +111,7 @@ impl RequestHead {
             method,
             target,
             body: match facts.is_chunked {
-                true => Body::chunks_of_request(rule == ForwardedFor::Replace),
+                true => Body::chunks_of_request(origin.reserved()),
                 false => Body::with_length(facts.length.unwrap_or(0)),
             },
             is_http10,
@@ -166,18 +159,13 @@ impl<'a> Facts<'a> {
         Ok(facts)
     }
 
-    fn write_fields(
-        &self,
-        fields: &[Header<'_>],
-        (rule, client): (ForwardedFor, IpAddr),
-        output: &mut Vec<u8>,
-    ) {
+    fn write_fields(&self, fields: &[Header<'_>], origin: &Origin, output: &mut Vec<u8>) {
         let (mut needs_length, mut has_addresses) = (!self.is_chunked, false);
-        let mut earlier_addresses = Vec::new();
+        let (rule, reserved, mut earlier_addresses) = (origin.rule, origin.reserved(), Vec::new());
         for field in fields {
             match (Name::of(field), rule) {
                 (name, _) if self.options.removes(name, field) => {}
-                (_, ForwardedFor::Replace) if forwarded_for::is_spelling(field.name) => {}
+                _ if reserved.has(field.name) => {}
                 (Name::ForwardedFor, ForwardedFor::Append) => earlier_addresses.push(field.value),
                 (Name::ContentLength, _) if !std::mem::take(&mut needs_length) => {}
                 (Name::ContentLength, _) => write_length(output, field.name, field.value),
@@ -189,8 +177,11 @@ impl<'a> Facts<'a> {
             }
         }
         if rule != ForwardedFor::Off && !has_addresses {
-            let value = forwarded_for::join(earlier_addresses, client);
-            write_field(output, forwarded_for::NAME, &value);
+            let value = origin.join_addresses(earlier_addresses);
+            write_field(output, origin::FORWARDED_FOR, &value);
+        }
+        for (name, value) in origin.tls_fields() {
+            write_field(output, name, value.as_bytes());
         }
     }
 }
@@ -235,7 +226,8 @@ mod tests {
     use super::*;
 
     fn parse(input: &[u8], rule: ForwardedFor) -> Result<RequestHead, Invalid> {
-        let (head, length) = RequestHead::parse(input, rule, [10, 0, 0, 5].into())?.unwrap();
+        let (head, length) =
+            RequestHead::parse(input, &Origin::plain([10, 0, 0, 5].into(), rule))?.unwrap();
         assert_eq!(length, input.len());
         Ok(head)
     }

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use lb_common::wire::proxy_header::Header;
+use lb_config::Alpn;
 use lb_engine::ClientFailure;
 use lb_engine::retry::CONNECT_TIMEOUT;
 use tokio::time::{Sleep, sleep, timeout};
@@ -14,8 +15,8 @@ use tokio::time::{Sleep, sleep, timeout};
 use super::Request;
 use crate::decision::{Failure, Kind, repeat};
 use crate::message::{OwnError, Summary};
-use crate::service::increment;
-use crate::transport::ConnectError;
+use crate::service::{Addresses, increment};
+use crate::transport::{ConnectError, Peer, ServerSocket};
 
 /// Time that a server has to accept a connection before another one is tried.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
@@ -32,6 +33,7 @@ const ERROR_BODY_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct Attempt<'a> {
     pub(crate) request: &'a Request<'a>,
     pub(crate) server: SocketAddr,
+    pub(crate) peer: Peer,
     pub(crate) may_repeat: bool,
     pub(crate) needs_new_connection: bool,
     /// Selects the server for the next attempt. Returns false if no other one is available now.
@@ -54,20 +56,37 @@ impl<A> From<Failure> for Outcome<A> {
 }
 
 impl Attempt<'_> {
-    /// Returns the connection that `open` makes, and the time that this has taken. `open` gets the header
-    /// of the PROXY protocol, if any.
+    /// Opens a connection to the server, with the header of the PROXY protocol and TLS if the service has them.
+    pub(crate) async fn open_socket(
+        &self,
+        version: Alpn,
+    ) -> Result<Box<ServerSocket>, ConnectError> {
+        let (session, settings) = (self.request.session, &self.request.settings);
+        let Addresses {
+            client,
+            destination,
+            ..
+        } = session.addresses.get();
+        let header = settings
+            .send_proxy
+            .map(|it| Header::new(it, client, destination));
+        let (header, tls) = (
+            header.as_ref().map_or(&[][..], Header::as_bytes),
+            settings.tls.servers.as_ref(),
+        );
+        ServerSocket::connect(&session.thread.shared, self.peer, header, tls, version).await
+    }
+
+    /// Returns the connection that `open` makes, and the time that this has taken.
     pub(crate) async fn connect<T, A>(
         &self,
-        open: impl AsyncFn(&[u8]) -> Result<T, ConnectError>,
+        open: impl AsyncFn() -> Result<T, ConnectError>,
     ) -> Result<(T, Duration), Outcome<A>> {
-        let (request, addresses) = (self.request, self.request.session.addresses.get());
-        let version = request.settings.send_proxy;
-        let header = version.map(|it| Header::new(it, addresses.client, addresses.destination));
+        let request = self.request;
         let deadline = Instant::now() + request.settings.rules.queue_timeout.max(DESCRIPTOR_TIME);
         loop {
             let started = Instant::now();
-            let handshake = open(header.as_ref().map_or(&[], Header::as_bytes));
-            return match self.await_handshake(handshake, started).await {
+            return match self.await_handshake(open(), started).await {
                 Some(Ok(connection)) => Ok((connection, started.elapsed())),
                 Some(Err(ConnectError::NoDescriptor)) if started < deadline => {
                     request
@@ -78,12 +97,17 @@ impl Attempt<'_> {
                 Some(Err(ConnectError::NoDescriptor)) => {
                     Err(Outcome::Ended(OwnError::NO_DESCRIPTOR))
                 }
-                Some(Err(ConnectError::NoHttp2)) => Err(Failure::NoHttp2.into()),
+                Some(Err(ConnectError::OtherVersion(Alpn::Http2))) => Err(Failure::NoHttp2.into()),
+                Some(Err(ConnectError::OtherVersion(Alpn::Http1))) => {
+                    Err(Outcome::Ended(OwnError::ONLY_HTTP2))
+                }
                 Some(Err(ConnectError::Refused)) => {
                     self.report(ClientFailure::Refused);
                     Err(Failure::Unsent.into())
                 }
-                Some(Err(ConnectError::Local)) | None => Err(Failure::Unsent.into()),
+                Some(Err(ConnectError::Local | ConnectError::Tls)) | None => {
+                    Err(Failure::Unsent.into())
+                }
             };
         }
     }

@@ -15,6 +15,7 @@ use crate::decision::search::{Failed, Next, Search, Servers, Targets};
 use crate::decision::{Failure, NoServer};
 use crate::message::OwnError;
 use crate::service::{Choice, Lease, increment};
+use crate::transport::Peer;
 
 /// A request in one version of HTTP.
 pub(crate) trait Sender {
@@ -47,6 +48,7 @@ async fn make_attempts<S: Sender>(
     request: &Request<'_>,
     sender: &mut S,
 ) -> Result<S::Answer, OwnError> {
+    (!request.is_denied).ok_or(OwnError::CERTIFICATE_LOGIN)?;
     let state = &request.settings.state;
     let mut search = Search::new(request.kind, request.settings.rules);
     let mut next = search.next(request, request.started);
@@ -76,6 +78,7 @@ async fn make_attempts<S: Sender>(
         let attempt = Attempt {
             request,
             server,
+            peer: Peer::new(server, request.settings.tls.servers.as_deref()),
             may_repeat: search.may_repeat(),
             needs_new_connection: search.needs_new_connection(),
             select_other: &select_other,

@@ -1,16 +1,21 @@
 //! Measures how long a connection has been silent, without a timer for each request.
 
 use std::pin::Pin;
-use std::task::Context;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use tokio::sync::futures::OwnedNotified;
 use tokio::task::unconstrained;
 use tokio::time::{Sleep, sleep};
 
+use super::{LAST_SILENCE, Session, Stage};
 use crate::transport::Socket;
 
 /// The time between two looks at a busy connection.
 const TICK: Duration = Duration::from_millis(500);
+
+/// A connection that has been idle for this time makes room for a new client.
+const YIELD_TIME: Duration = Duration::from_millis(450);
 
 pub(crate) struct Idleness {
     tick: Pin<Box<Sleep>>,
@@ -55,6 +60,33 @@ impl Idleness {
             self.schedule((self.silence / 2).min(timeout / 8).max(TICK));
         }
         self.silence
+    }
+
+    /// Is ready when a connection without a request has to end. `needs_room` begins as `None`, and keeps its
+    /// place among the idle connections.
+    pub(crate) fn poll_expiry(
+        &mut self,
+        context: &mut Context<'_>,
+        socket: &Socket,
+        session: &Session,
+        needs_room: &mut Option<Pin<Box<OwnedNotified>>>,
+    ) -> Poll<()> {
+        let settings = session.settings.borrow();
+        let timeout = match session.thread.stage() {
+            Stage::Holding => LAST_SILENCE,
+            _ => settings.idle_timeout,
+        };
+        match self.poll_silence(context, socket, timeout) {
+            silence if silence >= timeout => Poll::Ready(()),
+            silence if silence < YIELD_TIME => Poll::Pending,
+            _ => {
+                let notified = || Box::pin(settings.state.needs_room.clone().notified_owned());
+                needs_room
+                    .get_or_insert_with(notified)
+                    .as_mut()
+                    .poll(context)
+            }
+        }
     }
 
     /// Counts the present as activity.

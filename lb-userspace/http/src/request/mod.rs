@@ -12,12 +12,16 @@ use std::time::Duration;
 pub(crate) use attempt::{Attempt, ERROR_BODY_MAX, Outcome};
 pub(crate) use forward::{Sender, forward};
 pub(crate) use idleness::Idleness;
-pub(crate) use session::{Activity, End, Order, Session, Upgraded};
+pub(crate) use session::{Activity, End, Order, Security, Session, Upgraded};
 pub(crate) use state::Request;
 pub(crate) use thread::{Stage, Thread};
 
 /// How long running requests may take when the agent stops.
 pub(crate) const FINISH_TIME: Duration = Duration::from_secs(5);
+
+/// When the agent stops, a connection with TLS ends after this silence. A busy client gets `Connection: close`
+/// before that, so the end crosses none of its requests.
+pub(crate) const LAST_SILENCE: Duration = Duration::from_secs(1);
 
 /// Time for the head of a request, from its first byte.
 pub(crate) const HEAD_TIME: Duration = Duration::from_secs(10);

@@ -9,8 +9,10 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Instant;
 
+use http::HeaderValue;
+
 use super::{Stage, Thread};
-use crate::message::OwnError;
+use crate::message::{Origin, OwnError};
 use crate::service::{Addresses, Alarm, Holding, Lease, OpenRequest, Settings};
 use crate::transport::{IdleSockets, ServerSocket};
 
@@ -23,8 +25,20 @@ pub(crate) enum Activity {
     Running(Instant),
     /// Its streams have the requests. The time is that of the agent's last step towards its end.
     Multiplexed(Option<Instant>),
+    /// It relays an upgraded connection, for whose end the agent does not wait.
+    Upgraded,
     /// It takes no more requests.
     Ending,
+}
+
+/// Whether a client speaks TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Security {
+    /// It is not admitted yet, or has sent nothing to a port with TLS.
+    Unknown,
+    Plain,
+    Handshake,
+    Encrypted,
 }
 
 /// How a session has to end.
@@ -69,6 +83,9 @@ pub(crate) struct Session {
     pub(crate) addresses: Cell<Addresses>,
     pub(crate) vip: Option<IpAddr>,
     pub(crate) settings: RefCell<Rc<Settings>>,
+    security: Cell<Security>,
+    /// The certificate that the client has proven, as the value of `Client-Cert`.
+    pub(crate) certificate: RefCell<Option<HeaderValue>>,
     task: Waker,
     order: Cell<Option<Order>>,
     alarm: OnceCell<Arc<Alarm>>,
@@ -124,6 +141,8 @@ impl Session {
                 addresses: Cell::new(addresses),
                 vip,
                 settings: RefCell::new(settings),
+                security: Cell::new(Security::Unknown),
+                certificate: RefCell::default(),
                 task,
                 order: Cell::new(None),
                 alarm: OnceCell::new(),
@@ -138,6 +157,56 @@ impl Session {
 
     pub(crate) fn settings(&self) -> Rc<Settings> {
         Rc::clone(&self.settings.borrow())
+    }
+
+    pub(crate) fn client(&self) -> IpAddr {
+        self.addresses.get().client.ip().to_canonical()
+    }
+
+    /// Returns what the servers learn about the client of this connection.
+    pub(crate) fn origin(&self) -> Origin {
+        let (settings, address) = (self.settings.borrow(), self.client());
+        Origin {
+            address,
+            rule: settings.forwarded_for(address),
+            is_encrypted: self.has_tls(),
+            guards_certificate: settings.has_tls() || self.has_tls(),
+            certificate: self.certificate.borrow().clone(),
+        }
+    }
+
+    pub(crate) fn security(&self) -> Security {
+        self.security.get()
+    }
+
+    /// Returns true if this connection has a state of TLS, which the next agent cannot continue.
+    pub(crate) fn has_tls(&self) -> bool {
+        matches!(self.security(), Security::Handshake | Security::Encrypted)
+    }
+
+    pub(crate) fn set_security(&self, security: Security) {
+        self.security.set(security);
+        self.check_security();
+    }
+
+    /// Ends a connection that a reload has made less secure than its service.
+    pub(crate) fn check_security(&self) {
+        let settings = self.settings.borrow();
+        let is_outdated = match self.security() {
+            Security::Unknown | Security::Handshake => false,
+            Security::Plain => settings.tls.port.is_some(),
+            Security::Encrypted => {
+                settings.needs_certificate && self.certificate.borrow().is_none()
+            }
+        };
+        if is_outdated {
+            self.give(Order::Close);
+        }
+    }
+
+    /// Returns true if the connection must end after the answer that begins now.
+    pub(crate) fn is_ending(&self) -> bool {
+        self.order().is_some() || self.has_tls() && self.thread.stage() != Stage::Serving
     }
 
     pub(crate) fn wake(&self) {
@@ -186,9 +255,10 @@ impl Session {
         match (self.order(), self.thread.stage()) {
             (Some(Order::Reset), _) => Poll::Ready(Err(End::Reset)),
             (Some(Order::Close), _) => Poll::Ready(Err(End::Close)),
+            (None, Stage::Stopping) if self.has_tls() => Poll::Ready(Err(End::Close)),
             (None, Stage::Stopping) => Poll::Ready(Err(End::Keep)),
-            (None, Stage::Holding) => Poll::Pending,
-            (None, Stage::Serving) => Poll::Ready(Ok(())),
+            (None, Stage::Holding) if !self.has_tls() => Poll::Pending,
+            (None, Stage::Serving | Stage::Finishing | Stage::Holding) => Poll::Ready(Ok(())),
         }
     }
 }

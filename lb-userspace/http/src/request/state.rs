@@ -12,7 +12,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use tokio::time::{Sleep, sleep};
 
 use super::{Activity, Session};
-use crate::decision::Kind;
+use crate::decision::{Kind, is_certificate_login};
 use crate::message::{Explained, OwnError, target};
 use crate::service::{Lease, OpenRequest, Record, Settings, increment};
 
@@ -35,6 +35,8 @@ pub(crate) struct Request<'a> {
     pub(crate) settings: Rc<Settings>,
     pub(crate) kind: Kind,
     pub(crate) started: Instant,
+    /// True if it would get the rights of the certificate of `lb`.
+    pub(super) is_denied: bool,
     progress: Cell<Progress>,
     lease: RefCell<Option<Box<dyn Lease>>>,
     /// The time that it has after the reset of its target.
@@ -80,6 +82,7 @@ impl<'a> Request<'a> {
             } else {
                 settings.paths.classify(method, path)
             },
+            is_denied: settings.refuses_certificate_login && is_certificate_login(path),
             settings,
             started,
             progress: Cell::new(Progress::Unsent),
@@ -170,6 +173,13 @@ impl<'a> Request<'a> {
         self.session.has_deadline.set(false);
         self.settings.state.counters.count_answer(status);
         self.update_record(|record| record.status = Some(status));
+    }
+
+    /// Makes it an upgraded connection, whose client may send until its FIN.
+    pub(crate) fn begin_tunnel(&self) {
+        self.session.activity.set(Activity::Upgraded);
+        self.is_uploading.set(true);
+        self.has_waited.set(false);
     }
 
     /// Counts an answer of `lb` itself, and returns it.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use slab::Slab;
+use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
@@ -20,10 +21,12 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const SCARCITY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The steps towards the end of the agent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
     Serving,
-    /// No further request is read.
+    /// Connections with TLS end after their answers, because the next agent cannot continue them.
+    Finishing,
+    /// No further request is read, except from these connections.
     Holding,
     /// Running requests end, and the other connections are collected.
     Stopping,
@@ -34,6 +37,8 @@ pub(crate) struct Thread {
     pub(super) sessions: RefCell<Slab<Weak<Session>>>,
     /// The connections that any client may use.
     pub(crate) idle: IdleSockets,
+    /// Lets the handshakes with clients take turns with the requests.
+    pub(crate) handshake_turns: Mutex<()>,
     is_sweeping: Cell<bool>,
     stage: Cell<Stage>,
 }
@@ -44,6 +49,7 @@ impl Thread {
             shared,
             sessions: RefCell::default(),
             idle: IdleSockets::default(),
+            handshake_turns: Mutex::default(),
             is_sweeping: Cell::new(false),
             stage: Cell::new(Stage::Serving),
         });

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use lb_api::RequestCounts;
 use lb_common::wire::proxy_header::Version;
 use lb_config::{Config, ForwardedFor, Mode, Pool, Route, Service, ServiceName};
+use lb_tls::ServiceTls;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -37,10 +38,19 @@ pub(crate) struct Settings {
     /// `HOST:PORT` of each server, by its address and by its name, in lower case. A redirect to one of
     /// them is a refusal, so this is empty without `redirect_is_refusal`.
     pub(crate) authorities: HashSet<String>,
+    pub(crate) tls: ServiceTls,
+    /// True if a client must have proven a certificate.
+    pub(crate) needs_certificate: bool,
+    pub(crate) refuses_certificate_login: bool,
     pub(crate) state: Arc<State>,
 }
 
 impl Settings {
+    /// Returns true with TLS at either end.
+    pub(crate) const fn has_tls(&self) -> bool {
+        self.tls.port.is_some() || self.tls.servers.is_some()
+    }
+
     /// Returns the rule for the requests of this client.
     pub(crate) fn forwarded_for(&self, client: IpAddr) -> ForwardedFor {
         let mut exceptions = self.forwarded_for_except.iter();
@@ -64,7 +74,7 @@ pub(crate) struct State {
 }
 
 impl Services {
-    pub(crate) fn new(config: &Config, previous: &Self) -> Self {
+    pub(crate) fn new(config: &Config, tls: &lb_tls::Services, previous: &Self) -> Self {
         let mut states = previous.states();
         let services = config
             .listening_services()
@@ -75,7 +85,17 @@ impl Services {
                 config.pools.get(&service.pool)?,
             );
             let reads = config.reads_of(service).unwrap_or(service);
+            // Without its files, a service is closed, and never falls back to plain text.
+            let tls = tls.get(&name).cloned().unwrap_or_default();
+            let is_complete = tls.port.is_some() == service.tls.is_some()
+                && tls.servers.is_some() == service.server_tls.is_some();
             let settings = Settings {
+                tls: is_complete.then_some(tls)?,
+                needs_certificate: service.tls.iter().any(|it| it.client_ca_file.is_some()),
+                refuses_certificate_login: service
+                    .server_tls
+                    .iter()
+                    .any(|it| it.refuses_certificate_login),
                 state: Arc::clone(states.entry(name.clone()).or_default()),
                 name,
                 reads: reads.listen,

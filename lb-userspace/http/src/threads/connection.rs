@@ -15,8 +15,9 @@ use tokio::net::TcpStream;
 use tokio::time::{timeout, timeout_at};
 use tracing::debug;
 
+use super::handshake;
 use crate::message::{Explained, OwnError};
-use crate::request::{Activity, End, Session};
+use crate::request::{Activity, End, Security, Session};
 use crate::service::{Addresses, Client, Tunnel, increment};
 use crate::transport::Socket;
 use crate::{http1, http2};
@@ -78,6 +79,13 @@ impl Connection<'_> {
             Ok(place) => place,
             Err(end) => return end,
         };
+        if session.settings.borrow().tls.port.is_none() {
+            session.set_security(Security::Plain);
+        } else if let Err(end) =
+            Box::pin(handshake::accept(session, &self.socket, &mut self.pending)).await
+        {
+            return end;
+        }
         match http1::serve(session, &self.socket, &mut self.pending).await {
             End::Http2 => {
                 Box::pin(http2::serve(
@@ -115,7 +123,12 @@ impl Connection<'_> {
             settings.state.needs_room.notify_one();
             let deadline = *deadline.get_or_insert(now + settings.rules.queue_timeout);
             if !refusal.can_wait || now >= deadline {
-                return Err(reject(refusal.reason, End::Reject(OwnError::FULL)));
+                // An answer would need a handshake, which a full service should not pay for.
+                let end = match settings.tls.port {
+                    Some(_) => End::Reset,
+                    None => End::Reject(OwnError::FULL),
+                };
+                return Err(reject(refusal.reason, end));
             }
             let next = deadline.min(now + ROOM_INTERVAL);
             let _ = Box::pin(timeout_at(next.into(), shared.room.notified())).await;
@@ -163,7 +176,12 @@ impl Connection<'_> {
                 .balancer
                 .prepare_reset(self.socket.as_fd()),
             End::Reset | End::Http2 => {}
-            End::Close => self.socket.reset_on_close(false),
+            End::Close => {
+                if self.socket.try_notify_close()?.is_none() {
+                    Box::pin(timeout(LINGER_TIME, self.socket.notify_close())).await??;
+                }
+                self.socket.reset_on_close(false);
+            }
             End::Linger => Box::pin(self.linger(&[])).await?,
             End::Reject(error) => {
                 let counters = &session.settings().state.counters;

@@ -2,6 +2,7 @@
 
 mod accept;
 mod connection;
+mod handshake;
 mod proxy;
 mod worker;
 

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::Listener;
 use super::worker::{Worker, Workers};
-use crate::request::{Activity, FINISH_TIME, Order, Stage, Thread};
+use crate::request::{Activity, FINISH_TIME, LAST_SILENCE, Order, Session, Stage, Thread};
 use crate::service::{Balancer, Client, OpenRequest, Services, Shared};
 
 /// Controls the threads for the services in the mode `http`.
@@ -51,10 +51,10 @@ impl HttpProxy {
 
     /// Applies a configuration to the next requests. The connections of other services are closed after
     /// their last answer.
-    pub fn configure(&self, config: &Config, _tls: &lb_tls::Services) {
+    pub fn configure(&self, config: &Config, tls: &lb_tls::Services) {
         self.shared.limit_memory(config.limits.http_memory);
         let mut services = self.services.lock();
-        *services = Arc::new(Services::new(config, &services));
+        *services = Arc::new(Services::new(config, tls, &services));
         for worker in self.workers.all() {
             worker.configure(Arc::clone(&services));
         }
@@ -77,7 +77,7 @@ impl HttpProxy {
         for worker in self.workers.all() {
             worker.run(|thread| {
                 thread.for_each_session(|session| {
-                    if let Activity::Running(_) = session.activity.get() {
+                    if let Activity::Running(_) | Activity::Upgraded = session.activity.get() {
                         session.wake();
                     }
                 });
@@ -150,38 +150,40 @@ impl HttpProxy {
 
     /// Must be awaited before [`Self::stop`], while checks and plans go on. Gives each running request
     /// five seconds, during which new requests are served. Then leaves new requests unread, sends
-    /// GOAWAY in HTTP/2, and lets the requests of the meantime finish.
+    /// GOAWAY in HTTP/2, and lets the requests of the meantime finish. Connections with TLS end in both steps.
     pub async fn finish_requests(&self) {
-        let stop = Instant::now();
-        self.wait_for_requests(move |started| started <= stop && stop.elapsed() < FINISH_TIME)
-            .await;
-        for worker in self.workers.all() {
-            worker.run(|thread| thread.enter(Stage::Holding));
-        }
-        self.wait_for_requests(|started| started.elapsed() < FINISH_TIME)
-            .await;
+        let stop = self.enter(Stage::Finishing);
+        self.wait_while(move |session| match session.activity.get() {
+            Activity::Running(since) if since <= stop => stop.elapsed() < FINISH_TIME,
+            _ => session.has_tls() && stop.elapsed() < LAST_SILENCE,
+        })
+        .await;
+        let hold = self.enter(Stage::Holding);
+        self.wait_while(move |session| match session.activity.get() {
+            Activity::Running(since) | Activity::Multiplexed(Some(since)) => {
+                since.elapsed() < FINISH_TIME
+            }
+            Activity::Idle => session.has_tls() && hold.elapsed() < FINISH_TIME,
+            Activity::Multiplexed(None) | Activity::Upgraded | Activity::Ending => false,
+        })
+        .await;
     }
 
-    /// Waits until `is_awaited` is false for the start of each running request.
-    async fn wait_for_requests(
-        &self,
-        is_awaited: impl Fn(Instant) -> bool + Copy + Send + 'static,
-    ) {
+    /// Returns the present time.
+    fn enter(&self, stage: Stage) -> Instant {
+        for worker in self.workers.all() {
+            worker.run(move |thread| thread.enter(stage));
+        }
+        Instant::now()
+    }
+
+    /// Waits until `is_awaited` is false for each session.
+    async fn wait_while(&self, is_awaited: impl Fn(&Session) -> bool + Copy + Send + 'static) {
         for worker in self.workers.all() {
             loop {
-                let (sender, has_request) = oneshot::channel();
-                worker.run(move |thread| {
-                    let _ =
-                        sender.send(thread.has_session(|session| match session.activity.get() {
-                            Activity::Running(since) | Activity::Multiplexed(Some(since)) => {
-                                is_awaited(since)
-                            }
-                            Activity::Idle | Activity::Multiplexed(None) | Activity::Ending => {
-                                false
-                            }
-                        }));
-                });
-                if has_request.await != Ok(true) {
+                let (sender, has_session) = oneshot::channel();
+                worker.run(move |thread| _ = sender.send(thread.has_session(is_awaited)));
+                if has_session.await != Ok(true) {
                     break;
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;

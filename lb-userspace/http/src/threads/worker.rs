@@ -147,6 +147,7 @@ async fn run(
                         Some(settings) => drop(session.settings.replace(Rc::clone(settings))),
                         None => session.give(Order::Close),
                     }
+                    session.check_security();
                 });
             }
             Command::Listen(listeners) => {

@@ -3,12 +3,11 @@
 //! No task watches them, so the end of a connection is found when it is taken, or by the sweep.
 
 use std::cell::RefCell;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 
-use super::ServerSocket;
+use super::{Peer, ServerSocket};
 
 /// Servers close idle connections, some after 2 s. A write on a connection that is just being closed would
 /// be in doubt, so a write only takes one that was used within this time.
@@ -22,22 +21,18 @@ type Entry = (Box<ServerSocket>, Instant);
 
 /// The connections by their server. The one that was used last comes last.
 #[derive(Default)]
-pub(crate) struct IdleSockets(RefCell<HashMap<SocketAddr, Vec<Entry>>>);
+pub(crate) struct IdleSockets(RefCell<HashMap<Peer, Vec<Entry>>>);
 
 impl IdleSockets {
     pub(crate) fn put(&self, socket: Box<ServerSocket>) {
         let mut all = self.0.borrow_mut();
-        all.entry(socket.server)
+        all.entry(socket.peer)
             .or_default()
             .push((socket, Instant::now()));
     }
 
     /// `must_be_fresh` is true if the request cannot be repeated.
-    pub(crate) fn take(
-        &self,
-        server: SocketAddr,
-        must_be_fresh: bool,
-    ) -> Option<Box<ServerSocket>> {
+    pub(crate) fn take(&self, server: Peer, must_be_fresh: bool) -> Option<Box<ServerSocket>> {
         let mut all = self.0.borrow_mut();
         let idle = all.get_mut(&server)?;
         while let Some((socket, since)) = idle.pop() {

@@ -5,8 +5,11 @@ mod server;
 mod socket;
 mod source_ports;
 mod stream;
+mod tcp;
+mod tls;
 
 pub(crate) use idle::{IDLE_TIME, IdleSockets};
-pub(crate) use server::{ConnectError, ServerSocket};
-pub(crate) use socket::{READ_MAX, Socket};
+pub(crate) use server::{ConnectError, Peer, ServerSocket};
+pub(crate) use socket::{HANDSHAKE_READ, READ_MAX, Socket};
 pub(crate) use stream::{ClientStream, ServerStream};
+pub(crate) use tls::{HandshakeError, TLS_ERROR, Tls};

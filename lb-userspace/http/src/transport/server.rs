@@ -2,13 +2,17 @@
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use lb_config::Alpn;
+use lb_tls::Servers;
+use lb_tls::rustls::{AlertDescription, Error};
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
 use tracing::debug;
 
-use super::{Socket, source_ports};
+use super::{HandshakeError, Socket, Tls, source_ports};
 use crate::decision::Reuse;
 use crate::service::{Descriptor, Shared};
 
@@ -24,14 +28,34 @@ pub(crate) enum ConnectError {
     NoDescriptor,
     /// This host lacks something else, such as a source port.
     Local,
-    /// The server has accepted it, but not HTTP/2.
-    NoHttp2,
+    /// One end has rejected the other in the TLS handshake.
+    Tls,
+    /// The server has accepted it, but not the client's version of HTTP.
+    OtherVersion(Alpn),
+}
+
+/// A server, and how it is reached. A connection only carries requests for the same value, because the
+/// certificates of services can have different rights.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Peer {
+    address: SocketAddr,
+    /// 0 without TLS.
+    tls_version: u64,
+}
+
+impl Peer {
+    pub(crate) fn new(address: SocketAddr, tls: Option<&Servers>) -> Self {
+        Self {
+            address,
+            tls_version: tls.map_or(0, Servers::version),
+        }
+    }
 }
 
 /// If it is dropped, the server gets a RST, and no bytes that were still waiting.
 pub(crate) struct ServerSocket {
     pub(crate) socket: Socket,
-    pub(crate) server: SocketAddr,
+    pub(crate) peer: Peer,
     /// The address and port that the server sees.
     pub(crate) source: SocketAddr,
     reuse: Reuse,
@@ -39,12 +63,15 @@ pub(crate) struct ServerSocket {
 }
 
 impl ServerSocket {
-    /// Connects, and sends `header` first.
+    /// Connects, and sends `header` first. With `tls`, then makes the handshake for this `version`.
     pub(crate) async fn connect(
         shared: &Shared,
-        server: SocketAddr,
+        peer: Peer,
         header: &[u8],
+        tls: Option<&Arc<Servers>>,
+        version: Alpn,
     ) -> Result<Box<Self>, ConnectError> {
+        let server = peer.address;
         let descriptor = shared
             .reserve_descriptor()
             .ok_or(ConnectError::NoDescriptor)?;
@@ -58,9 +85,13 @@ impl ServerSocket {
                 _ => ConnectError::Local,
             }
         })?;
+        if let Some(servers) = tls {
+            // The future is large, and most connections have no use for it.
+            Box::pin(encrypt(&socket, servers, server, version)).await?;
+        }
         Ok(Box::new(Self {
             socket,
-            server,
+            peer,
             source,
             reuse: Reuse::AnyClient,
             _descriptor: descriptor,
@@ -78,7 +109,9 @@ impl ServerSocket {
 
     /// Lets it end with a FIN, unless the source ports would become scarce. It must be between two requests.
     pub(crate) fn prepare_close(&self) {
-        if source_ports::admit_fin(self.server) {
+        if source_ports::admit_fin(self.peer.address) {
+            // Between two requests, nothing can be cut, so it may as well be lost.
+            let _ = self.socket.try_notify_close();
             self.socket.reset_on_close(false);
         }
     }
@@ -94,9 +127,33 @@ async fn open(server: SocketAddr, header: &[u8]) -> io::Result<(Socket, SocketAd
     if source == server {
         return Err(ErrorKind::ConnectionRefused.into());
     }
-    sockopt::set_tcp_nodelay(&socket, true)?;
-    sockopt::set_tcp_keepidle(&socket, KEEPALIVE_TIME)?;
-    sockopt::set_socket_keepalive(&socket, true)?;
+    sockopt::set_tcp_nodelay(&*socket, true)?;
+    sockopt::set_tcp_keepidle(&*socket, KEEPALIVE_TIME)?;
+    sockopt::set_socket_keepalive(&*socket, true)?;
     socket.send_all(header).await?;
     Ok((socket, source))
+}
+
+async fn encrypt(
+    socket: &Socket,
+    servers: &Arc<Servers>,
+    server: SocketAddr,
+    version: Alpn,
+) -> Result<(), ConnectError> {
+    let handshake = async {
+        let connection = servers
+            .connect(server, version)
+            .map_err(HandshakeError::Tls)?;
+        let tls = Tls::new(connection, Some((Arc::clone(servers), server)));
+        socket.encrypt(tls, Vec::new(), None).await
+    };
+    handshake.await.map_err(|error| {
+        servers.count_failure(server, error.to_failure());
+        match error {
+            HandshakeError::Tls(Error::AlertReceived(AlertDescription::NoApplicationProtocol)) => {
+                ConnectError::OtherVersion(version)
+            }
+            _ => ConnectError::Tls,
+        }
+    })
 }

@@ -1,61 +1,101 @@
-//! A TCP socket. All reads of a thread go into one buffer, so a connection only keeps what it cannot send on.
+//! A connection with or without TLS. All reads of a thread go into one buffer, so a connection only keeps what
+//! it cannot send on.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{OnceCell, RefCell};
 use std::future::poll_fn;
-use std::io::{self, ErrorKind, IoSlice};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::io::{self, IoSlice};
+use std::ops::Deref;
+use std::os::fd::OwnedFd;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, sockopt};
-use tokio::io::Interest;
+use rustix::net::Shutdown;
 use tokio::net::TcpStream;
+use tokio::sync::Mutex;
+use tokio::task::yield_now;
+
+use super::tcp::Tcp;
+use super::tls::{HandshakeError, Tls};
 
 /// The most that one read takes.
 pub(crate) const READ_MAX: usize = 128 << 10;
+
+/// The same in a handshake. rustls keeps no more of the data that can follow it.
+pub(crate) const HANDSHAKE_READ: usize = 16 << 10;
 
 thread_local! {
     static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_MAX].into());
 }
 
 pub(crate) struct Socket {
-    stream: TcpStream,
-    /// The bytes that have passed in both directions.
-    moved: Cell<u64>,
-    is_full: Cell<bool>,
+    tcp: Tcp,
+    tls: OnceCell<Box<RefCell<Tls>>>,
 }
 
-impl AsFd for Socket {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.stream.as_fd()
+impl Deref for Socket {
+    type Target = Tcp;
+
+    fn deref(&self) -> &Tcp {
+        &self.tcp
     }
 }
 
 impl Socket {
     pub(crate) const fn new(stream: TcpStream) -> Self {
         Self {
-            stream,
-            moved: Cell::new(0),
-            is_full: Cell::new(false),
+            tcp: Tcp::new(stream),
+            tls: OnceCell::new(),
         }
     }
 
+    /// Must only be called without TLS.
     pub(crate) fn into_fd(self) -> io::Result<OwnedFd> {
-        Ok(self.stream.into_std()?.into())
+        self.tcp.into_fd()
     }
 
-    /// Returns a number that changes with each byte in either direction.
-    pub(crate) fn progress(&self) -> u64 {
-        self.moved.get()
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.tls.get().is_some()
     }
 
-    /// Returns true if the last write had to wait.
-    pub(crate) fn is_full(&self) -> bool {
-        self.is_full.get()
+    pub(crate) fn with_tls<T>(&self, work: impl FnOnce(&mut Tls) -> T) -> Option<T> {
+        self.tls.get().map(|it| work(&mut it.borrow_mut()))
     }
 
-    /// Calls `take` with at most `limit` bytes, or with none after the peer's FIN.
+    /// Makes a handshake, which begins with the bytes that have `arrived`. Only one step of the handshakes that
+    /// share `turns` runs between two looks of the thread at its sockets, so a flood delays no request much.
+    pub(crate) async fn encrypt(
+        &self,
+        tls: Tls,
+        mut arrived: Vec<u8>,
+        turns: Option<&Mutex<()>>,
+    ) -> Result<(), HandshakeError> {
+        let mut tls = Box::new(RefCell::new(tls));
+        let handshake = tls.get_mut();
+        loop {
+            let turn = match turns {
+                Some(turns) => Some(turns.lock().await),
+                None => None,
+            };
+            handshake.advance(&self.tcp, &std::mem::take(&mut arrived))?;
+            if let Some(_turn) = turn {
+                yield_now().await;
+            }
+            poll_fn(|it| {
+                self.tcp
+                    .poll_write(it, || handshake.try_flush(&self.tcp, false))
+            })
+            .await?;
+            if !handshake.is_handshaking() {
+                break;
+            }
+            if poll_fn(|it| self.poll_append(it, HANDSHAKE_READ, &mut arrived)).await? == 0 {
+                return Err(HandshakeError::Closed);
+            }
+        }
+        self.tls.get_or_init(|| tls);
+        Ok(())
+    }
+
+    /// Calls `take` with at most `limit` bytes, or with none after the peer's end.
     pub(crate) fn poll_receive<T>(
         &self,
         context: &mut Context<'_>,
@@ -63,13 +103,16 @@ impl Socket {
         take: impl FnOnce(&[u8]) -> T,
     ) -> Poll<io::Result<T>> {
         loop {
-            ready!(self.stream.poll_read_ready(context))?;
-            let Some(length) = BUFFER.with_borrow_mut(|it| self.try_receive(&mut it[..limit]))?
-            else {
-                continue;
-            };
-            self.moved.update(|it| it + length as u64);
-            return Poll::Ready(Ok(BUFFER.with_borrow(|it| take(&it[..length]))));
+            if self.with_tls(|it| it.has_input()) != Some(true) {
+                ready!(self.tcp.poll_readable(context))?;
+            }
+            let length = BUFFER.with_borrow_mut(|buffer| match self.tls.get() {
+                Some(tls) => tls.borrow_mut().try_read(&self.tcp, &mut buffer[..limit]),
+                None => self.tcp.try_read(&mut buffer[..limit]),
+            });
+            if let Some(length) = length? {
+                return Poll::Ready(Ok(BUFFER.with_borrow(|it| take(&it[..length]))));
+            }
         }
     }
 
@@ -86,88 +129,47 @@ impl Socket {
         })
     }
 
-    fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
-        let (limit, mut received) = (buffer.len(), None);
-        let result = self.stream.try_io(Interest::READABLE, || {
-            let (length, _) = rustix::net::recv(&self.stream, buffer, RecvFlags::empty())?;
-            received = Some(length);
-            // A short read has emptied the socket. Telling tokio so saves the read that would find that out.
-            (length == 0 || length == limit).ok_or(ErrorKind::WouldBlock.into())
-        });
-        match result {
-            Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
-            _ => Ok(received),
-        }
-    }
-
-    /// Returns true if neither a byte nor an end has arrived.
+    /// Returns true if neither a byte nor an end has arrived. Otherwise, nothing more must be read.
     pub(crate) fn is_silent(&self) -> bool {
-        matches!(self.try_receive(&mut [0]), Ok(None))
+        self.with_tls(|it| it.has_input()) != Some(true)
+            && matches!(self.tcp.try_read(&mut [0]), Ok(None))
     }
 
-    /// Sends bytes. If `is_last`, they wait for the FIN, which the caller must send next: that saves a segment.
+    /// Returns how many bytes the kernel has got. With TLS, some of the others may already be encrypted, so the
+    /// next write must begin with them. If `is_last`, the caller must close the connection after these bytes.
     pub(crate) fn poll_send(
         &self,
         context: &mut Context<'_>,
         bytes: &[u8],
         is_last: bool,
     ) -> Poll<io::Result<usize>> {
-        let more = if is_last {
-            SendFlags::MORE
-        } else {
-            SendFlags::empty()
-        };
-        self.poll_write(context, || {
-            rustix::net::send(&self.stream, bytes, SendFlags::NOSIGNAL | more)
-        })
+        let parts = &[IoSlice::new(bytes)];
+        self.tcp
+            .poll_write(context, || self.try_send_parts(parts, is_last))
     }
 
-    /// Sends several parts. `writev` would take the longer way through the layer for files.
+    /// Like [`Self::poll_send`], for several parts.
     pub(super) fn poll_send_parts(
         &self,
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if let [bytes] = parts {
-            return self.poll_send(context, bytes, false);
-        }
-        self.poll_write(context, || {
-            let control = &mut SendAncillaryBuffer::default();
-            rustix::net::sendmsg(&self.stream, parts, control, SendFlags::NOSIGNAL)
-        })
+        self.tcp
+            .poll_write(context, || self.try_send_parts(parts, false))
     }
 
-    /// Returns how many of the bytes the kernel has taken at once.
+    /// Like [`Self::poll_send`], without a wait.
     pub(crate) fn try_send(&self, bytes: &[u8]) -> io::Result<usize> {
-        let sent =
-            self.try_write(|| rustix::net::send(&self.stream, bytes, SendFlags::NOSIGNAL))?;
-        Ok(sent.unwrap_or(0))
+        Ok(self
+            .try_send_parts(&[IoSlice::new(bytes)], false)?
+            .unwrap_or(0))
     }
 
-    fn poll_write(
-        &self,
-        context: &mut Context<'_>,
-        write: impl Fn() -> rustix::io::Result<usize>,
-    ) -> Poll<io::Result<usize>> {
-        loop {
-            match self.try_write(&write)? {
-                Some(length) => return Poll::Ready(Ok(length)),
-                None => ready!(self.stream.poll_write_ready(context))?,
-            }
+    fn try_send_parts(&self, parts: &[IoSlice<'_>], is_last: bool) -> io::Result<Option<usize>> {
+        match self.tls.get() {
+            Some(tls) => tls.borrow_mut().try_write(&self.tcp, parts, is_last),
+            None => self.tcp.try_write(parts, is_last),
         }
-    }
-
-    fn try_write(
-        &self,
-        write: impl FnOnce() -> rustix::io::Result<usize>,
-    ) -> io::Result<Option<usize>> {
-        let length = match self.stream.try_io(Interest::WRITABLE, || Ok(write()?)) {
-            Err(error) if error.kind() == ErrorKind::WouldBlock => None,
-            result => Some(result?),
-        };
-        self.is_full.set(length.is_none());
-        self.moved.update(|it| it + length.unwrap_or(0) as u64);
-        Ok(length)
     }
 
     pub(crate) async fn send_all(&self, mut bytes: &[u8]) -> io::Result<()> {
@@ -177,40 +179,26 @@ impl Socket {
         Ok(())
     }
 
-    /// Returns true if a FIN or a RST has arrived, even behind unread bytes.
-    pub(crate) fn has_ended(&self) -> bool {
-        // No urgent data is registered, so this interest reports nothing else.
-        self.stream.try_io(Interest::PRIORITY, || Ok(())).is_ok()
+    /// Tells a peer with TLS that nothing is cut. The caller must send the FIN next.
+    pub(crate) fn try_notify_close(&self) -> io::Result<Option<()>> {
+        self.with_tls(|it| it.try_close(&self.tcp))
+            .unwrap_or(Ok(Some(())))
     }
 
-    /// Returns true if a FIN or a RST has arrived that [`Self::has_ended`] only reports after the thread has
-    /// read the events of its sockets.
-    pub(crate) fn has_unnoticed_end(&self) -> bool {
-        let socket = &mut [PollFd::new(&self.stream, PollFlags::RDHUP)];
-        !self.has_ended() && poll(socket, Some(&Timespec::default())) == Ok(1)
+    /// The same, also if the socket is full.
+    pub(crate) async fn notify_close(&self) -> io::Result<()> {
+        poll_fn(|context| self.tcp.poll_write(context, || self.try_notify_close())).await
     }
 
-    /// Returns true after a RST, or if the peer has answered no keepalive.
-    pub(crate) fn has_failed(&self) -> bool {
-        self.stream.peer_addr().is_err()
+    /// Ends this direction.
+    pub(crate) async fn send_end(&self) -> io::Result<()> {
+        self.notify_close().await?;
+        Ok(rustix::net::shutdown(&self.tcp, Shutdown::Write)?)
     }
 
-    /// Wakes the task when [`Self::has_ended`] becomes true, and then ends with a failure of the connection.
-    pub(crate) async fn watch(&self) {
-        if self.stream.ready(Interest::PRIORITY).await.is_ok() && !self.has_failed() {
-            let _ = self.stream.ready(Interest::ERROR).await;
-        }
-    }
-
-    /// Sets whether closing the socket sends a RST instead of a FIN.
-    pub(crate) fn reset_on_close(&self, is_reset: bool) {
-        // This only fails for a descriptor that is no socket.
-        let _ = sockopt::set_socket_linger(&self.stream, is_reset.then_some(Duration::ZERO));
-    }
-
-    /// Sends a FIN, and discards what the peer sends until its own.
+    /// Ends this direction, and discards what the peer sends until its own end.
     pub(crate) async fn shut_down(&self) -> io::Result<()> {
-        rustix::net::shutdown(&self.stream, Shutdown::Write)?;
+        self.send_end().await?;
         while poll_fn(|context| self.poll_receive(context, READ_MAX, <[u8]>::len)).await? > 0 {}
         Ok(())
     }

@@ -25,14 +25,14 @@ fn keys() -> String {
 }
 
 /// Runs a test that may also block.
-fn run(test: impl Future<Output = ()>) {
+pub(super) fn run(test: impl Future<Output = ()>) {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().unwrap();
     let limited = async { timeout(Duration::from_secs(60), test).await };
     runtime.block_on(limited).expect("the test hangs");
 }
 
-fn to_async(stream: TcpStream) -> tokio::net::TcpStream {
+pub(super) fn to_async(stream: TcpStream) -> tokio::net::TcpStream {
     stream.set_nonblocking(true).unwrap();
     stream.set_nodelay(true).unwrap();
     tokio::net::TcpStream::from_std(stream).unwrap()
@@ -43,7 +43,7 @@ fn headers(fields: &[(&str, &str)]) -> HeaderMap {
     fields.iter().map(parse).collect()
 }
 
-async fn read_body(body: &mut RecvStream) -> Result<Vec<u8>, h2::Error> {
+pub(super) async fn read_body(body: &mut RecvStream) -> Result<Vec<u8>, h2::Error> {
     let mut all = Vec::new();
     while let Some(data) = body.data().await.transpose()? {
         body.flow_control().release_capacity(data.len())?;

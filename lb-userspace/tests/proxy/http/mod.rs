@@ -10,9 +10,10 @@ mod operations;
 mod queue;
 mod repeats;
 mod reuse;
+mod tls;
 mod unchanged;
 
-use std::io::{Read as _, Write as _};
+use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use lb_api::Role;
@@ -51,7 +52,7 @@ fn wait_for_leader(agent: &Agent, index: Option<usize>) {
     });
 }
 
-fn send(mut stream: &TcpStream, text: &str) {
+fn send(mut stream: impl Write, text: &str) {
     stream.write_all(text.as_bytes()).unwrap();
 }
 
@@ -62,7 +63,7 @@ fn ask(agent: &Agent, request: &str) -> TcpStream {
     client
 }
 
-fn try_read_until(mut stream: &TcpStream, end: &str) -> std::io::Result<String> {
+fn try_read_until(mut stream: impl Read, end: &str) -> std::io::Result<String> {
     let (mut bytes, mut byte) = (Vec::new(), [0]);
     while !bytes.ends_with(end.as_bytes()) {
         stream.read_exact(&mut byte)?;
@@ -77,8 +78,8 @@ fn read_head(stream: &TcpStream) -> String {
 }
 
 /// Reads a request or an answer whose body has a length.
-fn try_read(mut stream: &TcpStream) -> std::io::Result<String> {
-    let head = try_read_until(stream, "\r\n\r\n")?;
+fn try_read(mut stream: impl Read) -> std::io::Result<String> {
+    let head = try_read_until(&mut stream, "\r\n\r\n")?;
     let length = head
         .lines()
         .find_map(|line| line.strip_prefix("content-length: "));
@@ -88,12 +89,12 @@ fn try_read(mut stream: &TcpStream) -> std::io::Result<String> {
 }
 
 #[track_caller]
-fn read(stream: &TcpStream) -> String {
+fn read(stream: impl Read) -> String {
     try_read(stream).unwrap()
 }
 
 #[track_caller]
-fn expect_status(client: &TcpStream, status: u16) -> String {
+fn expect_status(client: impl Read, status: u16) -> String {
     let answer = read(client);
     assert_eq!(answer[9..12], status.to_string(), "{answer}");
     answer
@@ -129,7 +130,7 @@ fn not_leader() -> String {
 
 fn large_put(length: usize) -> String {
     // The letters show the order of the parts.
-    let body = String::from_iter(('a'..='w').cycle().take(length));
+    let body = &"abcdefghijklmnopqrstuvw".repeat(length / 23 + 1)[..length];
     format!("PUT /kv HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}")
 }
 

@@ -204,6 +204,20 @@ fn at_the_end_of_the_agent_a_request_that_waits_is_not_applied() {
 }
 
 #[test]
+fn at_a_busy_stop_each_write_that_waits_gets_its_answer() {
+    const COUNT: usize = 600;
+    let (_servers, mut agent) = cluster::<1>(TO_LEADER);
+    agent.lb(&["pause", "s", "--timeout", "5m"]);
+    let request = large_put(20_000);
+    let writers = Vec::from_iter((0..COUNT).map(|_| ask(&agent, &request)));
+    agent.wait_for_queue(|queue| queue.waiting as usize == COUNT);
+    assert!(agent.stop(Signal::TERM).success());
+    for writer in &writers {
+        expect_status(writer, 503);
+    }
+}
+
+#[test]
 fn a_server_that_closes_its_listener_finishes_its_write() {
     let role = format!(
         "check = {{ type = 'http', interval = '50ms', timeout = '60s' }}\nrole.leader = '{LEADER}'"
