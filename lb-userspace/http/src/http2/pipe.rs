@@ -143,7 +143,7 @@ impl Pipe {
         &mut self,
         context: &mut Context<'_>,
         body: &mut Received,
-        mut inspect: impl FnMut(&[u8]),
+        mut inspect: impl FnMut(&Bytes),
     ) -> Result<(), Break> {
         if self.unsent() == 0 {
             while let Some(part) = body.take() {

@@ -13,12 +13,15 @@ use crate::message::{Reserved, grpc};
 use crate::request::{COPY_MAX, Request};
 use crate::service::Reservation;
 
+/// The memory that each part of a copy takes beside its bytes.
+const PART_COST: usize = 128;
+
 pub(super) struct Upload<'a> {
     body: Received,
     /// The stream of the present attempt, while its server takes the body.
     pipe: Option<Pipe>,
     /// All that was taken from `body`, unless that is too much for the agent or for the client's connection.
-    copy: Option<(Vec<u8>, [Reservation<'a>; 2])>,
+    copy: Option<(Vec<Bytes>, [Reservation<'a>; 2])>,
     taken: usize,
     /// The fields that are removed from its trailers.
     reserved: Reserved,
@@ -66,7 +69,7 @@ impl<'a> Upload<'a> {
                 && self
                     .copy
                     .as_ref()
-                    .is_none_or(|(it, _)| grpc::has_whole_message(it))
+                    .is_none_or(|(it, _)| grpc::has_whole_message(&it.concat()))
     }
 
     /// Returns the bytes that it holds beside its copy, and a number that changes when they move.
@@ -82,9 +85,9 @@ impl<'a> Upload<'a> {
     pub(super) fn begin(&mut self, stream: SendStream<Part>, request: &Request<'_>) {
         let mut pipe = Pipe::new(stream);
         if let Some((copy, _)) = self.copy.as_ref().filter(|(it, _)| !it.is_empty()) {
-            request.count_sent(copy.len());
+            request.count_sent(self.taken);
             // The answer reports a failure of the stream.
-            let _ = pipe.send(Bytes::copy_from_slice(copy), self.body.is_drained());
+            let _ = pipe.send(copy.concat().into(), self.body.is_drained());
         }
         self.pipe = Some(pipe);
     }
@@ -118,8 +121,9 @@ impl<'a> Upload<'a> {
             request.count_sent(part.len());
             self.taken += part.len();
             self.copy.take_if(|(copy, memory)| {
-                copy.extend_from_slice(part);
-                let fits = |it: &mut Reservation<'_>| it.grow_to(copy.capacity());
+                copy.push(part.clone());
+                let fits =
+                    |it: &mut Reservation<'_>| it.grow_to(self.taken + copy.len() * PART_COST);
                 self.taken as u64 > COPY_MAX || !memory.iter_mut().all(fits)
             });
         });
