@@ -270,7 +270,8 @@ pub(super) fn remove_unusable_listeners(source: &mut SourceConfig) {
     let notes = &mut source.notes;
     let mut used_listeners = BTreeMap::new();
     source.services.retain(|service| {
-        let rules = (service.allow.clone(), service.deny.clone());
+        let tls = (service.keys.tls.clone(), service.keys.server_tls.clone());
+        let rules = (service.allow.clone(), service.deny.clone(), tls);
         let Some((pool, used_rules)) = used_listeners.get(&service.listen) else {
             used_listeners.insert(service.listen, (service.pool.clone(), rules));
             return true;
@@ -281,7 +282,7 @@ pub(super) fn remove_unusable_listeners(source: &mut SourceConfig) {
             service.listen
         );
         if rules != *used_rules && rules != Default::default() {
-            let reason = format!("{reason}, which has other access rules");
+            let reason = format!("{reason}, which has other access rules or other TLS");
             notes.warn_about_access(service.line, name, reason);
         } else if *pool != service.pool {
             notes.warn(service.line, name, reason);

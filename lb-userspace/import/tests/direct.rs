@@ -56,7 +56,7 @@ fn a_line_that_selects_servers_or_clients_rejects_the_file() {
         "http-request auth",
         "http-request set-header Authorization secret",
         "redirect scheme https",
-        "bind *:443 ssl crt /site.pem",
+        "bind *:443 ssl crt /site.pem crt /shop.pem",
         "tcp-request content reject if { req.ssl_sni -i a }",
         "timeout client 3o",
         "bnd *:81",

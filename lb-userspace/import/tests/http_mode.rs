@@ -143,9 +143,7 @@ fn other_files_stay_at_layer_4() {
         plain.replace("mode http", "mode tcp"),
         // The port of Patroni.
         plain.replace("port 91", "port 8008"),
-        plain.replace("*:8080", "*:8080 ssl crt a.pem"),
         plain.replace("*:8080", "*:8080 proto h2"),
-        file(RULES, "", "default-server ssl verify none"),
         file(RULES, "default-server proto h2", "").replace("*:8080", "*:8080 proto h1"),
         file(RULES, "", "server c 10.0.0.3:81 check"),
         with_rule("use_backend write if METH_POST { path_beg /kv }"),
@@ -373,7 +371,7 @@ fn a_line_for_the_clients_address_selects_the_mode() {
         "",
         "option forwardfor header X-Real-IP",
         "option forwardfor\n mode tcp",
-        "option forwardfor\n default-server ssl verify none",
+        "mode tcp\n default-server ssl verify none",
     ] {
         assert_eq!(improve(&listen(lines)).service.mode, Mode::Nat, "{lines}");
     }

@@ -6,4 +6,5 @@ mod dropped;
 mod http_mode;
 mod import;
 mod proxy_protocol;
+mod tls;
 mod traffic;

@@ -215,7 +215,7 @@ impl Builder<'_> {
         }
     }
 
-    /// Returns true if the clients of the section `name` lose no access rule and no header at the
+    /// Returns true if the clients of the section `name` lose no access rule, header or TLS at the
     /// section `used`. Its other lines are reported by themselves.
     fn protects_no_more(&self, frontend: &Proxy, name: &str, used: usize) -> bool {
         let Some(&index) = self.backends.get(name) else {
@@ -227,8 +227,14 @@ impl Builder<'_> {
             (HeaderRule::find(frontend, section), send_proxy)
         };
         let section = &self.proxies[index];
+        // A service has one `server_tls`, so each server must have the same.
+        let servers = section.servers.iter().chain(&self.proxies[used].servers);
+        let mut settings = servers.map(|server| server.options.request_tls());
+        let first = settings.next().flatten();
         index == used
             || section.connection_rules.is_empty()
+                && section.forwarded_proto_rules.is_empty()
+                && settings.all(|other| other == first)
                 && section
                     .forwardfor_option
                     .iter()
@@ -269,7 +275,7 @@ impl Builder<'_> {
         let size = sections[0].size_per_port + sections[1].size_per_port;
         _ = self.source.budget.charge(size, bind.number);
         let is_possible = http_mode::can_share_pool(&write_pool, &read_pool)
-            && http_mode::is_plain_http(bind, &sections);
+            && http_mode::has_common_version(bind, &sections);
         is_possible.then_some(Backend {
             reads: Some(reads),
             ..Backend::new(index)

@@ -102,7 +102,7 @@ pub(super) fn report_dropped(sections: &[&Proxy], service: &Service, notes: &mut
             Some(_) if service.is_http() => continue,
             Some(_) => {
                 "a client can forge this header. `lb` only sets it in the mode `http`, which cannot \
-                 have TLS, a translation of HTTP, or the check of a database"
+                 have a translation of HTTP, or the check of a database"
             }
             None => {
                 "a client can forge this header. `lb` only sets `X-Forwarded-For`: see `forwarded_for`"

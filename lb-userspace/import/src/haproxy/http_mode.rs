@@ -19,12 +19,10 @@ const ANY_STATUS: StatusRange = StatusRange {
 };
 
 /// Returns true if the clients of a `bind` line and the servers of `sections` speak the same version
-/// of HTTP, without TLS.
-pub(super) fn is_plain_http(bind: &Line, sections: &[&Proxy]) -> bool {
-    let mut options = bind.words_from(2).iter();
+/// of HTTP.
+pub(super) fn has_common_version(bind: &Line, sections: &[&Proxy]) -> bool {
     let mut servers = sections.iter().flat_map(|section| &section.servers);
-    !options.any(|word| word.eq_ignore_ascii_case("ssl"))
-        && servers.all(|server| !server.options.ssl && !versions::needs_translation(bind, server))
+    servers.all(|server| !versions::needs_translation(bind, server))
 }
 
 /// Returns true if the pool `writes` can also serve the requests for the pool `reads`.
@@ -179,6 +177,8 @@ fn find_follower_test(reads: &Pool, leader_path: &str, is_elected: bool) -> Opti
 pub(super) struct Choice {
     /// True if rules select between two backends by the method.
     pub(super) has_reads: bool,
+    /// True if the `bind` line has `ssl`.
+    pub(super) has_port_tls: bool,
     /// True with `--improve`.
     pub(super) improves: bool,
 }
@@ -194,11 +194,14 @@ pub(super) fn set_mode(
 ) {
     let all = [backends, &[frontend]].concat();
     let http_mode = (frontend.http_mode.as_ref()).or(backends[0].http_mode.as_ref());
-    let is_possible = is_plain_http(bind, backends) && !checks_database(pool);
+    let is_possible = has_common_version(bind, backends) && !checks_database(pool);
     let has_streams = is_possible && versions::use_http2(backends);
     let header = HeaderRule::of_service(frontend, backends).filter(|_| is_possible);
+    let mut servers = backends.iter().flat_map(|section| &section.servers);
+    let has_tls = choice.has_port_tls || servers.any(|server| server.options.ssl);
+    let converts_tls = has_tls && is_possible && http_mode.is_some();
     versions::report(bind, backends, pool, notes);
-    if choice.has_reads || header.is_some() || choice.improves && has_streams {
+    if choice.has_reads || header.is_some() || converts_tls || choice.improves && has_streams {
         select(frontend, backends, service, notes);
         service.keys.reads = pool.reads;
         if let Some(header) = header {

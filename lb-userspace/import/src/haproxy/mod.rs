@@ -8,6 +8,7 @@ mod conditional_blocks;
 mod conditions;
 mod databases;
 mod forwarded_for;
+mod forwarded_proto;
 mod http_mode;
 mod log;
 mod methods;
@@ -23,6 +24,8 @@ mod services;
 mod sockets;
 mod statistics;
 mod time;
+mod tls;
+mod tls_policy;
 mod tracking;
 mod versions;
 
@@ -31,9 +34,9 @@ use std::net::IpAddr;
 
 use proxy::{Proxy, StickTable};
 use sections::{Kind, Section};
-use server::BaseDirectories;
 use services::Builder;
 pub use sockets::StatisticsSource;
+use tls::GlobalTls;
 
 use super::line::Line;
 use super::mapping::{DIRECTIVES, Effect, OWN_NAME_SERVER};
@@ -53,7 +56,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
     )?;
     address_files::expand(&mut sections, &mut source)?;
     source.sections = sections.iter().map(|section| section.line).collect();
-    let base_directories = BaseDirectories::from_sections(&sections);
+    let global_tls = GlobalTls::from_sections(&sections);
     let mut global_logs = Vec::new();
     let mut proxies = Vec::new();
     let statistics_sections = proxy::find_statistics_sections(&sections);
@@ -98,7 +101,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
                 source
                     .budget
                     .charge(proxy::server_defaults_size(section), section.line)?;
-                let mut proxy = Proxy::read(section, &base_directories, &mut source.notes);
+                let mut proxy = Proxy::read(section, &global_tls, &mut source.notes);
                 proxy.report_server_rules(&mut source.budget, &mut source.notes)?;
                 proxy.has_leader_check = options.leader_checks.contains(&proxy.name);
                 proxies.push(proxy);
@@ -120,6 +123,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
             .map(|section| section.name.as_str())
             .collect(),
         options,
+        global_tls: &global_tls,
         source: &mut source,
         pool_names: Names::default(),
         service_names: Names::default(),

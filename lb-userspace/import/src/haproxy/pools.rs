@@ -383,7 +383,10 @@ fn set_check_tls(
 /// Returns one `tls.server_name` that yields the `verifyhost` of every server. It can contain
 /// `{name}` as a placeholder for the server's name. Returns `Some(None)` if no server has a
 /// `verifyhost`, and `None` if no single value fits all servers.
-fn common_name(names: &[String], certificate_names: &[Option<String>]) -> Option<Option<String>> {
+pub(super) fn common_name(
+    names: &[String],
+    certificate_names: &[Option<String>],
+) -> Option<Option<String>> {
     let first = certificate_names.first()?;
     if certificate_names.iter().all(|name| name == first) {
         return Some(first.clone());

@@ -7,10 +7,12 @@ use std::time::Duration;
 use super::check::CheckLines;
 use super::conditions::{Subject, find_subject};
 use super::forwarded_for::HeaderRule;
+use super::forwarded_proto::SchemeRule;
 use super::probes::answers_probes;
 use super::sections::{Kind, Section};
-use super::server::{BaseDirectories, Port, Server, ServerOptions};
+use super::server::{Port, Server, ServerOptions};
 use super::time::parse_time;
+use super::tls::GlobalTls;
 use crate::address::AddressSpec;
 use crate::limits::{Budget, Size};
 use crate::line::Line;
@@ -32,6 +34,8 @@ pub(super) struct Proxy {
     pub(super) forwardfor_option: Option<Line>,
     /// The `http-request` lines that `forwarded_for` can replace.
     pub(super) forwarded_for_rules: Vec<Line>,
+    /// The `http-request` lines that set `X-Forwarded-Proto`.
+    pub(super) forwarded_proto_rules: Vec<Line>,
     /// The line `cookie`.
     pub(super) cookie: Option<Line>,
     pub(super) binds: Vec<Line>,
@@ -98,7 +102,7 @@ pub(super) struct StickTable {
 }
 
 impl Proxy {
-    pub(super) fn read(section: &Section, files: &BaseDirectories, notes: &mut Notes) -> Self {
+    pub(super) fn read(section: &Section, files: &GlobalTls, notes: &mut Notes) -> Self {
         let mut proxy = Self {
             name: section.name.clone(),
             line: section.line,
@@ -191,6 +195,7 @@ impl Proxy {
         let acls: BTreeMap<&str, Size> = acls.collect();
         let rules = self.use_backend_lines.iter().chain(&self.connection_rules);
         let rules = rules.chain(self.forwarded_for_lines());
+        let rules = rules.chain(&self.forwarded_proto_rules);
         let words = rules.clone().flat_map(|line| &line.words);
         let used_acls = words.filter_map(|word| acls.get(word.trim_start_matches('!')).copied());
         let rules: Size = rules.map(Size::of).chain(used_acls).sum();
@@ -228,6 +233,9 @@ impl Proxy {
             ("option", "forwardfor") => self.forwardfor_option = Some(line.clone()),
             ("http-request", _) if HeaderRule::parse(line).is_some() => {
                 self.forwarded_for_rules.push(line.clone());
+            }
+            ("http-request", _) if SchemeRule::parse(line).is_some() => {
+                self.forwarded_proto_rules.push(line.clone());
             }
             ("cookie", _) => self.cookie = Some(line.clone()),
             ("option", "clitcpka") => self.client_keepalives = Some(line.clone()),

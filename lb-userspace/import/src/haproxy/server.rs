@@ -1,13 +1,13 @@
 //! Reads `server` lines: the address and the options.
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lb_config::{FileReference, ProxyVersion, Tls};
+use lb_config::{ProxyVersion, Tls};
 
-use super::sections::{Kind, Section};
 use super::time::parse_time;
+use super::tls::{GlobalTls, remove_unused_ca};
+use super::tls_policy::Policy;
 use crate::address::{AddressSpec, is_local_socket};
 use crate::line::Line;
 use crate::mapping::{DIRECTIVES, Effect, UNKNOWN_OPTION};
@@ -49,48 +49,29 @@ pub(super) struct ServerOptions {
     pub(super) protocol: Option<String>,
     /// The value of `check-proto`, in lower case. Without it, checks use `protocol`.
     pub(super) check_protocol: Option<String>,
-    /// Health checks use TLS.
-    pub(super) check_ssl: bool,
+    /// The value of `alpn`, in lower case.
+    pub(super) alpn: Option<String>,
+    /// Whether health checks use TLS. `None`: it depends on `ssl`.
+    pub(super) check_ssl: Option<bool>,
+    /// The settings for health checks.
     pub(super) tls: Tls,
+    /// The settings for clients' connections, with the name of `verifyhost`.
+    pub(super) requests: Tls,
+    /// The name in `sni str(NAME)`.
+    pub(super) sni: Option<String>,
+    /// `sni` has another expression.
+    pub(super) has_sni_of_request: bool,
+    pub(super) policy: Policy,
     pub(super) send_proxy: Option<ProxyVersion>,
+    /// The header of the PROXY protocol describes the client's TLS.
+    pub(super) sends_tls_details: bool,
     /// Health checks send a header of the PROXY protocol, even to a port of their own.
     pub(super) check_send_proxy: bool,
     /// `track SECTION/SERVER`: the server has no check of its own.
     pub(super) track: Option<String>,
     /// The name of the `resolvers` section that resolves the server's host name.
     pub(super) resolvers: Option<String>,
-    pub(super) files: BaseDirectories,
-}
-
-/// The directories for relative file names.
-#[derive(Clone, Debug, Default)]
-pub(super) struct BaseDirectories {
-    /// `ca-base`, for CA certificates.
-    authorities: PathBuf,
-    /// `crt-base`, for other certificates.
-    certificates: PathBuf,
-    /// `ssl-server-verify none`: by default, certificates are not verified.
-    trusts_all: bool,
-}
-
-impl BaseDirectories {
-    /// Returns the directories of the `global` sections. Default: `/etc/haproxy`.
-    pub(super) fn from_sections(sections: &[Section]) -> Self {
-        let global = sections
-            .iter()
-            .filter(|section| section.kind == Kind::Global);
-        let lines: Vec<&Line> = global.flat_map(|section| &section.lines).collect();
-        let base = |key: &str| {
-            let line = lines.iter().rfind(|line| line.lowercase_word(0) == key);
-            Path::new("/etc/haproxy").join(line.map_or("", |line| line.word(1)))
-        };
-        Self {
-            authorities: base("ca-base"),
-            certificates: base("crt-base"),
-            trusts_all: (lines.iter())
-                .any(|line| super::statistics::is(line, &["ssl-server-verify", "none"])),
-        }
-    }
+    pub(super) files: GlobalTls,
 }
 
 /// A `server` line.
@@ -132,13 +113,16 @@ impl Port {
 
 impl ServerOptions {
     /// Returns options with default values.
-    pub(super) fn new(files: &BaseDirectories) -> Self {
+    pub(super) fn new(files: &GlobalTls) -> Self {
+        let tls = Tls {
+            verify: !files.trusts_all,
+            ..Tls::default()
+        };
         Self {
             files: files.clone(),
-            tls: Tls {
-                verify: !files.trusts_all,
-                ..Tls::default()
-            },
+            requests: tls.clone(),
+            tls,
+            policy: files.server_policy.clone(),
             ..Self::default()
         }
     }
@@ -154,6 +138,7 @@ impl ServerOptions {
                 index += 2;
                 continue;
             }
+            self.policy.add(line, &key, value);
             let is_known = self.set_flag(&key) || {
                 index += usize::from(!is_flag(&key));
                 let values = &VALUES.haproxy_server;
@@ -167,16 +152,12 @@ impl ServerOptions {
         }
     }
 
-    /// Sets an option without a value. Returns false if `key` is not such an option, or has to be
-    /// reported.
+    /// Sets an option without a value. Returns false if `key` is not such an option.
     fn set_flag(&mut self, key: &str) -> bool {
         match key {
-            "ssl" => {
-                // Returns false, so that the option is also reported: `lb` does not encrypt
-                // clients' connections.
-                self.ssl = true;
-                return false;
-            }
+            "ssl" => self.ssl = true,
+            "no-ssl" => self.ssl = false,
+            "no-verifyhost" => (self.tls.server_name, self.requests.server_name) = (None, None),
             "check" => self.check = true,
             "no-check" => self.check = false,
             "backup" => self.backup = true,
@@ -185,12 +166,12 @@ impl ServerOptions {
             "no-agent-check" => self.agent = false,
             "disabled" => self.disabled = true,
             "enabled" => self.disabled = false,
-            "check-ssl" => self.check_ssl = true,
-            "no-check-ssl" => self.check_ssl = false,
+            "check-ssl" => self.check_ssl = Some(true),
+            "no-check-ssl" => self.check_ssl = Some(false),
             "send-proxy" => self.send_proxy = Some(ProxyVersion::V1),
-            // The last two only differ if HAProxy terminates TLS, which is reported.
             "send-proxy-v2" | "send-proxy-v2-ssl" | "send-proxy-v2-ssl-cn" => {
                 self.send_proxy = Some(ProxyVersion::V2);
+                self.sends_tls_details |= key.contains("ssl");
             }
             "no-send-proxy" => {
                 _ = self
@@ -200,6 +181,7 @@ impl ServerOptions {
             "no-send-proxy-v2" | "no-send-proxy-v2-ssl" | "no-send-proxy-v2-ssl-cn" => {
                 self.send_proxy
                     .take_if(|version| *version == ProxyVersion::V2);
+                self.sends_tls_details = false;
             }
             "check-send-proxy" => self.check_send_proxy = true,
             "no-check-send-proxy" => self.check_send_proxy = false,
@@ -233,10 +215,29 @@ impl ServerOptions {
             "on-error" => self.marks_down_on_error = is("mark-down"),
             "track" => self.track = Some(value.to_owned()),
             "resolvers" => self.resolvers = Some(value.to_owned()),
-            "verify" => self.tls.verify = !is("none"),
-            "ca-file" => self.tls.ca_file = Some(file_reference(&self.files.authorities, value)),
-            "crt" => self.tls.certificate = Some(file_reference(&self.files.certificates, value)),
-            "verifyhost" | "check-sni" => self.tls.server_name = Some(value.to_owned()),
+            "verify" => (self.tls.verify, self.requests.verify) = (!is("none"), !is("none")),
+            "ca-file" => {
+                self.tls.ca_file = Some(self.files.ca_file(value));
+                self.requests.ca_file.clone_from(&self.tls.ca_file);
+            }
+            "crt" => {
+                let (certificate, key) = self.files.certificate(value);
+                for tls in [&mut self.tls, &mut self.requests] {
+                    (tls.certificate, tls.key) = (Some(certificate.clone()), key.clone());
+                }
+            }
+            "verifyhost" => {
+                self.tls.server_name = Some(value.to_owned());
+                self.requests.server_name = Some(value.to_owned());
+            }
+            "check-sni" => self.tls.server_name = Some(value.to_owned()),
+            "sni" => {
+                let name = value.strip_prefix("str(");
+                let name = name.and_then(|rest| rest.strip_suffix(')'));
+                self.sni = name.filter(|name| !name.contains(')')).map(str::to_owned);
+                self.has_sni_of_request = self.sni.is_none();
+            }
+            "alpn" => self.alpn = Some(value.to_ascii_lowercase()),
             "on-marked-down" => self.resets_on_down = true,
             "on-marked-up" => self.resets_backups_on_up = true,
             _ => return false,
@@ -245,18 +246,10 @@ impl ServerOptions {
     }
 }
 
-fn file_reference(base: &Path, name: &str) -> FileReference {
-    FileReference {
-        path: base.join(name),
-        offset: 0,
-    }
-}
-
 /// Returns true if `key` is an option that `lb` does not convert and that takes no value.
 fn is_flag(key: &str) -> bool {
     let prefixes = ["no-", "force-", "send-proxy", "check-send-proxy"];
     let flags = [
-        "ssl",
         "tfo",
         "allow-0rtt",
         "non-stick",
@@ -302,13 +295,25 @@ impl ServerOptions {
     /// Returns the TLS settings for health checks. `is_required` is set if the section requires
     /// TLS.
     pub(super) fn check_tls(&self, is_required: bool) -> Option<Tls> {
-        let is_enabled = is_required || self.check_ssl || (self.ssl && self.port.is_none());
-        let mut tls = is_enabled.then(|| self.tls.clone())?;
+        let mut tls = (is_required || self.checks_with_tls()).then(|| self.tls.clone())?;
         // Without `ca-file`, HAProxy only starts if certificates are not verified.
         tls.verify &= tls.ca_file.is_some();
-        let is_system_ca = |file: &FileReference| file.path.ends_with("@system-ca");
-        let ca_file = tls.ca_file.take().filter(|file| !is_system_ca(file));
-        tls.ca_file = ca_file.filter(|_| tls.verify);
+        remove_unused_ca(&mut tls);
+        Some(tls)
+    }
+
+    /// Returns true if the options turn on TLS for health checks.
+    pub(super) fn checks_with_tls(&self) -> bool {
+        self.check_ssl.unwrap_or(self.ssl && self.port.is_none())
+    }
+
+    /// Returns the TLS settings for clients' connections.
+    pub(super) fn request_tls(&self) -> Option<Tls> {
+        let mut tls = self.ssl.then(|| self.requests.clone())?;
+        remove_unused_ca(&mut tls);
+        // HAProxy only uses `verifyhost` if it sends no name.
+        let verified_name = tls.server_name.take().filter(|_| tls.verify);
+        tls.server_name = self.sni.clone().or(verified_name);
         Some(tls)
     }
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use lb_config::{Algorithm, RejectAction, Route, SourceLimits};
+use lb_config::{Algorithm, PortTls, RejectAction, Route, SourceLimits};
 
 use super::access;
 use super::backends::{Backend, Selection};
@@ -13,7 +13,8 @@ use super::proxy::{Proxy, StickTables, Stickiness};
 use super::sections::Kind;
 use super::server::{Port, Server};
 use super::time::parse_time;
-use super::{http_mode, pools, probes, queue, resets};
+use super::tls::{self, GlobalTls};
+use super::{forwarded_proto, http_mode, pools, probes, queue, resets};
 use crate::address::{self, AddressSpec, OwnAddress};
 use crate::limits::{Limit, Size, TARGETS_MAX};
 use crate::line::Line;
@@ -42,6 +43,7 @@ pub(super) struct Builder<'a> {
     /// The names of the sections that only serve statistics.
     pub(super) statistics_backends: BTreeSet<&'a str>,
     pub(super) options: &'a ImportOptions,
+    pub(super) global_tls: &'a GlobalTls,
     pub(super) source: &'a mut SourceConfig,
     pub(super) pool_names: Names,
     pub(super) service_names: Names,
@@ -60,6 +62,7 @@ struct Listener<'a> {
     /// Whether the address `::` also accepts IPv4 clients.
     is_dual_stack: bool,
     max_connections: Option<u32>,
+    tls: Option<PortTls>,
 }
 
 impl Builder<'_> {
@@ -135,9 +138,7 @@ impl Builder<'_> {
         {
             line.warn_about_access("the service is available on all interfaces of `lb`", notes);
         }
-        if line.word_after("verify") == Some("required") {
-            line.warn_about_access("`lb` asks no client for a certificate", notes);
-        }
+        let tls = tls::read_port(line, self.global_tls, notes);
         report_bind_options(line, notes);
         // By default, Linux lets a socket on `::` accept IPv4 clients.
         let is_dual_stack = !(line.words.iter()).any(|word| word.eq_ignore_ascii_case("v6only"));
@@ -156,6 +157,7 @@ impl Builder<'_> {
                     line,
                     is_dual_stack,
                     max_connections,
+                    tls: tls.clone(),
                 });
                 continue;
             } else {
@@ -314,6 +316,7 @@ impl Builder<'_> {
         let backends = Vec::from_iter(sections.indexes().map(|index| &self.proxies[index]));
         let choice = http_mode::Choice {
             has_reads: sections.reads.is_some(),
+            has_port_tls: listener.tls.is_some(),
             improves: self.options.improve,
         };
         http_mode::set_mode(
@@ -326,6 +329,9 @@ impl Builder<'_> {
         );
         let reads = sections.reads.map(|index| &self.proxies[index]);
         let notes = &mut self.source.notes;
+        let port = (line, listener.tls.as_ref());
+        tls::set_keys(port, &backends, pool, &mut service, notes);
+        forwarded_proto::report_dropped(frontend, &backends, &service, notes);
         for line in frontend
             .client_keepalives
             .iter()

@@ -173,7 +173,8 @@ fn may_restrict_access(line: &Line, acls: &BTreeMap<String, Vec<Line>>) -> bool 
         ("stats", action) => matches!(action, "http-request" | "scope"),
         ("bind", _) => line.words_from(2).chunks(1).any(|option| {
             let row = DIRECTIVES.haproxy_bind.find(option);
-            option[0].eq_ignore_ascii_case("interface")
+            // These are only converted for services.
+            matches!(&*option[0].to_ascii_lowercase(), "interface" | "ssl")
                 || row.is_some_and(|row| row.effect == Effect::Invalid)
         }),
         ("tcp-request", _) => !table.is_harmless(&line.words),

@@ -143,7 +143,7 @@ fn copy_check_options(own_options: &ServerOptions, tracked: &Server) -> ServerOp
         down_interval: check.down_interval,
         rise: check.rise,
         fall: check.fall,
-        check_ssl: check.check_ssl || (check.ssl && check.port.is_none()),
+        check_ssl: Some(check.checks_with_tls()),
         check_send_proxy: check.check_send_proxy
             || (check.send_proxy.is_some() && check.port.is_none()),
         tls: check.tls.clone(),
