@@ -5,7 +5,7 @@ use std::sync::Arc;
 use toml::Spanned;
 
 use super::credentials::{file_reference, read_tls_keys};
-use crate::model::{Alpn, FileReference, Pool, PortTls, ServerTls, Tls};
+use crate::model::{Alpn, Pool, PortTls, ServerTls, Tls};
 use crate::parser::fields::Fields;
 use crate::parser::value::{self, parse_path};
 
@@ -46,7 +46,7 @@ pub(super) fn read_servers(fields: &mut Fields<'_>, pool: Option<&Pool>) -> Opti
         let table = fields.subtable(value, format!("server_tls of {}", fields.name()))?;
         let port = fields.peek("tls").map(Spanned::get_ref);
         let verifies_clients = port.is_some_and(|it| it.get("client_ca_file").is_some());
-        read_table(table, verifies_clients, pool)
+        read_table(table, verifies_clients)
     } else {
         let is_enabled = fields.read("server_tls", |value| {
             value::boolean(value)
@@ -71,7 +71,7 @@ fn inherit(own: &mut Tls, checks: &Tls) {
     }
 }
 
-fn read_table(mut table: Fields<'_>, verifies_clients: bool, pool: Option<&Pool>) -> ServerTls {
+fn read_table(mut table: Fields<'_>, verifies_clients: bool) -> ServerTls {
     let tls = read_tls_keys(&mut table);
     let mut flag = |key| table.read(key, value::boolean).unwrap_or_default();
     let servers = ServerTls {
@@ -83,9 +83,6 @@ fn read_table(mut table: Fields<'_>, verifies_clients: bool, pool: Option<&Pool>
     table.report_unknown_keys();
     if let Some(certificate) = &servers.tls.certificate {
         let span = certificate.offset..certificate.offset;
-        if pool.is_some_and(|pool| is_for_checks(certificate, pool)) {
-            table.report(&span, explain_shared_certificate(&servers));
-        }
         if !verifies_clients && !servers.admit_anyone {
             let reason = "certificate: the servers would accept each client of this port with it; \
                           verify the clients with tls.client_ca_file, or add admit_anyone = true if \
@@ -97,23 +94,4 @@ fn read_table(mut table: Fields<'_>, verifies_clients: bool, pool: Option<&Pool>
         table.report_unsupported_keys(&["admit_anyone"], reason);
     }
     servers
-}
-
-fn is_for_checks(certificate: &FileReference, pool: &Pool) -> bool {
-    let mut settings = [&pool.check.tls, &pool.check.agent.tls]
-        .into_iter()
-        .flatten();
-    settings.any(|tls| tls.certificate.as_ref() == Some(certificate))
-}
-
-fn explain_shared_certificate(servers: &ServerTls) -> String {
-    let without_name = match servers.refuses_common_name {
-        true => " and without a CN",
-        false => "",
-    };
-    format!(
-        "certificate: the checks use this file, so each client would get their rights; give the \
-         requests their own certificate, without rights{without_name}. Clients that log in with a \
-         certificate need a service without mode = \"http\""
-    )
 }

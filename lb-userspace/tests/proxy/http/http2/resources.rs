@@ -104,12 +104,13 @@ fn beyond_the_budget_a_new_stream_gets_an_error_and_the_others_go_on() {
     let (servers, agent) = cluster_with_little_memory();
     run(async {
         let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
-        let value = "a".repeat(12_000);
+        let (first, value) = (client.call(READ), "a".repeat(12_000));
+        let call = nodes.next().await;
         let mut calls = Vec::from_iter((0..400).map(|_| client.call_with(READ, &[("a", &value)])));
         let error = status(calls.pop().unwrap()).await;
         assert!(error.contains("http_memory"), "{error}");
-        nodes.next().await.fail("0", "read");
-        assert_eq!(status(calls.remove(0)).await, "0 read");
+        call.succeed().await;
+        assert_eq!(status(first).await, "0");
     });
 }
 
