@@ -3,6 +3,7 @@
 
 mod agent;
 mod bytes;
+mod certificates;
 mod changed_files;
 mod container;
 mod giving_up;

@@ -171,9 +171,9 @@ impl KeyPair {
 
     /// Returns a warning if the certificate expires soon.
     pub fn expiry_warning(&self) -> Option<String> {
-        let validity = self.summary.validity;
+        let validity = Some(self.summary.validity).filter(|it| it.expires_soon())?;
         let (file, date) = (self.file.path.display(), format_date(validity.not_after));
-        (validity.expires_soon()).then(|| format!("the certificate in {file} expires on {date}"))
+        Some(format!("the certificate in {file} expires on {date}"))
     }
 
     /// Tests whether the certificate is valid now.

@@ -48,6 +48,13 @@ fn full_snapshot() -> Snapshot {
     peer.add_missing("they are not replicated yet", 3);
     peer.report = Some(lb_api::PeerReport::default());
     status.peers = vec![peer, PeerStatus::new([10, 0, 0, 8].into())];
+    status.tls = serde_json::from_str(
+        r#"{ "certificates": [{ "service": "web", "key": "tls.certificate", "file": "/etc/lb/web.pem",
+                                "expiry": { "expires_unix_ms": 5000, "expires_soon": true } }],
+             "handshakes": [{ "service": "web", "completed": 6, "failed": { "plain-text": 2 } },
+                            { "service": "web", "server": "n1", "completed": 1, "failed": { "expired": 3 } }] }"#,
+    )
+    .unwrap();
     let stats = Arc::make_mut(&mut all.stats);
     stats.verdicts = serde_json::from_str(
         r#"[{ "reason": "forward", "action": "transmit", "packets": 5, "bytes": 300 }]"#,
@@ -112,6 +119,10 @@ fn every_metric_has_its_value() {
         "lb_server_path_broken{pool=\"p\",server=\"n1\",source=\"10.0.0.100\"} 1",
         "lb_server_certificate_expiry_timestamp_seconds{pool=\"p\",server=\"n1\"} 1800000000",
         "lb_server_certificate_expires_soon{pool=\"p\",server=\"n1\"} 1",
+        "lb_certificate_expiry_timestamp_seconds{service=\"web\",key=\"tls.certificate\"} 5",
+        "lb_service_handshakes_total{service=\"web\"} 6",
+        "lb_service_handshake_failures_total{service=\"web\",cause=\"plain-text\"} 2",
+        "lb_target_handshake_failures_total{service=\"web\",server=\"n1\",cause=\"expired\"} 3",
         "lb_server_disconnected{pool=\"p\",server=\"n1\"} 1",
         "lb_service_status{service=\"web\",state=\"no-target\"} 1",
         "lb_service_refused_total{service=\"web\",reason=\"no_target\"} 4",
