@@ -25,6 +25,8 @@ tests:
       - { series: 'lb_server_state_changes_total{instance="a", pool="kv", server="n1"}', values: '1x90 3x89' }
       - { series: 'lb_server_certificate_expiry_timestamp_seconds{instance="a", pool="kv", server="n1"}', values: '86400x180' }
       - { series: 'lb_server_certificate_expires_soon{instance="a", pool="kv", server="n1"}', values: '0x180' }
+      - { series: 'lb_certificate_expiry_timestamp_seconds{instance="a", service="w", key="tls.certificate"}', values: '86400x180' }
+      - { series: 'lb_certificate_expires_soon{instance="a", service="w", key="tls.certificate"}', values: '0x180' }
       - { series: 'lb_table_used_ratio{instance="a", table="connections"}', values: '0.4x180' }
       - { series: 'lb_service_refused_total{instance="a", service="w", reason="no_target"}', values: '7x180' }
       - { series: 'lb_service_connections_total{instance="a", service="w"}', values: '0+10x180' }
@@ -50,6 +52,7 @@ tests:
       - { eval_time: 29m, alertname: LbNoTarget }
       - { eval_time: 29m, alertname: LbServerDown }
       - { eval_time: 29m, alertname: LbCertificateExpires }
+      - { eval_time: 29m, alertname: LbOwnCertificateExpires }
       - { eval_time: 29m, alertname: LbPathBroken }
       - { eval_time: 29m, alertname: LbServerFlaps }
       - { eval_time: 29m, alertname: LbTableNearlyFull }
@@ -337,6 +340,21 @@ tests:
       # Both alerts end two minutes after the last rejection.
       - { eval_time: 240s, alertname: LbMostRefused }
       - { eval_time: 240s, alertname: LbConnectionsRefused, exp_alerts: [*full] }
+
+  - name: a certificate of lb expires soon
+    interval: 10s
+    input_series:
+      - { series: 'lb_certificate_expiry_timestamp_seconds{instance="a", service="w", key="tls.certificate"}', values: '86400x25' }
+      - { series: 'lb_certificate_expires_soon{instance="a", service="w", key="tls.certificate"}', values: '1x25' }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: LbOwnCertificateExpires }
+      - eval_time: 3m
+        alertname: LbOwnCertificateExpires
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, service: w, key: tls.certificate }
+            exp_annotations:
+              summary: "a: tls.certificate of w expires at 1970-01-02 00:00:00 +0000 UTC"
+              description: "Renew its file; lb uses it within 10 s. If the file is already new, `lb status` says why it is not in use."
 
   - name: a certificate expires soon
     interval: 10s

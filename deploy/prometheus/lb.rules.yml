@@ -125,6 +125,14 @@ groups:
           summary: "{{ $labels.instance }}: the certificate of {{ $labels.pool }}/{{ $labels.server }} expires at {{ $value | humanizeTimestamp }}"
           description: "Renew it, or the server's checks and clients fail. lb sees a new certificate within a minute."
 
+      - alert: LbOwnCertificateExpires # a certificate of a service or of the web port expires soon, or has expired
+        expr: lb_certificate_expiry_timestamp_seconds and lb_certificate_expires_soon == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $labels.key }}{{ with $labels.service }} of {{ . }}{{ end }} expires at {{ $value | humanizeTimestamp }}"
+          description: "Renew its file; lb uses it within 10 s. If the file is already new, `lb status` says why it is not in use."
+
       - alert: LbPathBroken # the kernel path does not reach a server
         expr: lb_server_path_broken == 1
         for: 1m

@@ -188,7 +188,12 @@ fn the_alerts_and_the_dashboard_work_with_real_metrics() {
     }
     // All metrics that the alerts use must exist, even if no alert is active. The skipped ones only
     // exist in a pair of balancers, with TLS, or while the checks are rejected.
-    let skipped = ["lb_peer_", "lb_server_certificate_", "lb_pool_writes_stop_"];
+    let skipped = [
+        "lb_peer_",
+        "lb_certificate_",
+        "lb_server_certificate_",
+        "lb_pool_writes_stop_",
+    ];
     let rules = fs::read_to_string(deploy_file("prometheus/lb.rules.yml")).unwrap();
     let lines = rules.lines().filter(|line| line.contains("expr:"));
     let words = lines.flat_map(|line| line.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'));
