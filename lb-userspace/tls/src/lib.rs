@@ -2,12 +2,13 @@
 //!
 //! - `text_file`, `pem` and `certificate` read files, and `rules` rejects those that do not suit their use
 //! - `renewal` reads them again after a change
-//! - `provider` has the algorithms, and `verify` verifies servers
+//! - `provider` and `p521` have the algorithms, and `verify` verifies servers
 //! - `port`, `servers` and `service` are the two ends of the services in the mode `http`
 //! - `explain` and `report` describe failures
 
 mod certificate;
 mod explain;
+mod p521;
 mod pem;
 mod port;
 mod provider;

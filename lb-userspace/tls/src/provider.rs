@@ -7,6 +7,7 @@ use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
 use rustls::sign::SingleCertAndKey;
 use rustls::{CipherSuite, ClientConfig, Error, NamedGroup};
 
+use crate::p521::P521;
 use crate::{KeyPair, Verifier};
 
 /// Returns the cryptographic algorithms, in the order of preference.
@@ -18,6 +19,7 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
             kx_group::X25519,
             kx_group::SECP256R1,
             kx_group::SECP384R1,
+            &P521,
         ];
         // AES-128 needs fewer rounds, and CPUs have instructions for its SHA-256, but not for SHA-384.
         provider.cipher_suites.sort_by_key(|suite| {
@@ -34,15 +36,16 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::clone(&PROVIDER)
 }
 
-/// Returns the algorithms for the port of a service.
+/// Returns the algorithms for the port of a service, and for the web port.
 ///
-/// They lack P-384. A server of rustls prefers it to X25519 whatever the order, so each client without
-/// ML-KEM would need a second round trip, and several times the CPU time. Certificates can still use it.
+/// They lack the key exchanges on P-384 and P-521. A server of rustls prefers these to X25519 whatever
+/// the order, so each client without ML-KEM would take several times the CPU time. Certificates can
+/// still use these curves.
 pub(crate) fn port_provider() -> Arc<CryptoProvider> {
     let mut provider = CryptoProvider::clone(&crypto_provider());
     provider
         .kx_groups
-        .retain(|group| group.name() != NamedGroup::secp384r1);
+        .retain(|group| !matches!(group.name(), NamedGroup::secp384r1 | NamedGroup::secp521r1));
     Arc::new(provider)
 }
 

@@ -1,8 +1,10 @@
 //! Files as OpenSSL writes them, and the messages about wrong ones.
 
-use std::io;
-use std::process::Command;
+use std::io::{self, BufRead as _, BufReader};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
 
+use lb_tls::rustls::ClientConnection;
 use lb_tls::rustls::pki_types::ServerName;
 use lb_tls::{Services, Verifier, explain_tls_error, find_warnings, read_certificates};
 use rcgen::{DnType, ExtendedKeyUsagePurpose, date_time_ymd};
@@ -104,6 +106,28 @@ fn the_usual_files_are_served() {
     site.set_port("self.pem", Some("self.key"), None);
     assert_eq!(site.check(), "");
     assert!(find_warnings(&site.config)[0].contains("self.pem has a certificate with CA:TRUE"));
+}
+
+#[test]
+fn a_server_can_use_p521_in_tls_1_2() {
+    let Some(site) = create_files() else {
+        return;
+    };
+    let mut server = Command::new("openssl")
+        .args("s_server -accept 127.0.0.1:0 -naccept 1 -www -tls1_2 -groups P-521".split(' '))
+        .args("-cert P-521.pem -cert_chain middle.pem -key P-521.key".split(' '))
+        .current_dir(&site.directory)
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(server.stdout.take().unwrap()).lines();
+    let address = lines.find_map(|line| Some(line.ok()?.strip_prefix("ACCEPT ")?.to_owned()));
+    let client = ClientConnection::new(site.client(None).into(), "localhost".try_into().unwrap());
+    let result = TcpStream::connect(address.unwrap())
+        .and_then(|mut socket| client.unwrap().complete_io(&mut socket));
+    server.kill().unwrap();
+    server.wait().unwrap();
+    result.unwrap();
 }
 
 #[test]
