@@ -108,7 +108,7 @@ fn read_output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Adds the license files in and below `directory`. A crate such as `ring` keeps the licenses of
+/// Adds the license files in and below `directory`. A crate such as `aws-lc-sys` keeps the licenses of
 /// copied code beside that code.
 fn read_license_files(directory: &Path, texts: &mut Vec<String>) -> Result<()> {
     let mut entries = fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()?;
@@ -196,7 +196,7 @@ mod tests {
             assert!(find(name).is_none(), "{name}");
         }
         // This license is in a subdirectory.
-        let texts = &find("ring").unwrap().texts;
+        let texts = &find("aws-lc-sys").unwrap().texts;
         assert!(texts.iter().any(|text| text.contains("fiat-crypto")));
     }
 }

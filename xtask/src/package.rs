@@ -150,6 +150,8 @@ fn make_binary(host: &Workspace, workspace: &Workspace, source: &Binaries<'_>) -
         rustc.args(["--crate-name", "lb", "--edition", "2024", "-O"]);
         rustc.args(source.link_arguments(workspace, "lb_userspace")?);
         rustc.arg(format!("-Clinker={}", linker.display()));
+        let functions = zig::write_missing_functions(workspace)?;
+        rustc.arg(format!("-Clink-arg={}", functions.display()));
         rustc.args(["-Cstrip=symbols", "-o"]);
         run_command(rustc.arg(binary_path(workspace)))
     })

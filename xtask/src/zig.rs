@@ -23,6 +23,32 @@ const REMOVE_UNSUPPORTED: &str = r#"for argument; do
     [ "$argument" = -Wl,--fix-cortex-a53-843419 ] || set -- "$@" "$argument"
 done"#;
 
+/// The host's compiler builds the C code for its own architecture. Since glibc 2.38, its headers rename
+/// these two functions of AWS-LC. The new ones only differ in that they accept the prefix `0b`.
+const RENAMED_FUNCTIONS: &str = r"#include <stdarg.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+long __isoc23_strtol(const char *text, char **end, int base) {
+    return strtol(text, end, base);
+}
+
+int __isoc23_sscanf(const char *text, const char *format, ...) {
+    va_list arguments;
+    va_start(arguments, format);
+    int count = vsscanf(text, format, arguments);
+    va_end(arguments);
+    return count;
+}
+";
+
+/// Returns a C file with the functions that [`GLIBC`] lacks. It is an argument for the linker.
+pub fn write_missing_functions(workspace: &Workspace) -> Result<PathBuf> {
+    let path = workspace.output_directory("package").join("renamed.c");
+    fs::write(&path, RENAMED_FUNCTIONS)?;
+    Ok(path)
+}
+
 /// Returns a compiler and linker for [`GLIBC`] that is called like `cc`.
 pub fn compiler(workspace: &Workspace, architecture: Architecture) -> Result<PathBuf> {
     let name = format!("cc-{}", architecture.debian_name());
