@@ -18,7 +18,7 @@ use rustls::{
 };
 
 use crate::explain::explain_client_error;
-use crate::provider::port_provider;
+use crate::provider::{crypto_provider, prefers_large_curve, provider_without_large_curves};
 use crate::report::{Counters, REQUESTS_MANUAL};
 use crate::rules::{ClientCaFile, PairFiles};
 use crate::service::is_same;
@@ -40,7 +40,9 @@ pub struct Port {
 /// and gets a new ticket. So a client would keep its access for ever, unless the key of the tickets
 /// changes with the CAs, and when the certificate of a client expires.
 struct TicketPeriod {
-    config: Arc<ServerConfig>,
+    usual: Arc<ServerConfig>,
+    /// The same, for a client that prefers P-384 or P-521.
+    with_large_curves: Arc<ServerConfig>,
     /// The version of the CAs, and the verifier that uses them.
     clients: Option<(u64, Arc<ClientVerifier>)>,
 }
@@ -78,17 +80,21 @@ impl Port {
         })
     }
 
-    /// Begins the handshake with a client.
+    /// Begins the handshake with a client. The caller must still pass its first bytes, `hello`, to the result.
     ///
     /// # Errors
     /// Those of rustls.
-    pub fn accept(&self) -> Result<ServerConnection, Error> {
+    pub fn accept(&self, hello: &[u8]) -> Result<ServerConnection, Error> {
+        let needs_large_curves = prefers_large_curve(hello);
         let mut tickets = self.tickets.lock();
         let period = match &mut *tickets {
             Some(period) if self.is_current(period) => period,
             outdated => outdated.insert(self.begin_period()?),
         };
-        let config = Arc::clone(&period.config);
+        let config = Arc::clone(match needs_large_curves {
+            true => &period.with_large_curves,
+            false => &period.usual,
+        });
         drop(tickets);
         ServerConnection::new(config)
     }
@@ -105,39 +111,32 @@ impl Port {
     }
 
     fn begin_period(&self) -> Result<TicketPeriod, Error> {
-        let provider = port_provider();
-        let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()?;
-        let (builder, clients) = match &self.client_cas {
-            None => (builder.with_no_client_auth(), None),
-            Some(cas) => {
-                let version = cas.version();
-                let inner = WebPkiClientVerifier::builder_with_provider(
-                    Arc::clone(&cas.get().roots),
-                    provider,
-                );
-                let verifier = Arc::new(ClientVerifier {
-                    inner: inner
-                        .build()
-                        .map_err(|error| Error::General(error.to_string()))?,
-                    first_expiry: Mutex::default(),
-                });
-                (
-                    builder.with_client_cert_verifier(verifier.clone()),
-                    Some((version, verifier)),
-                )
-            }
+        let clients = self
+            .client_cas
+            .as_deref()
+            .map(ClientVerifier::start)
+            .transpose()?;
+        let ticketer = Ticketer::new()?;
+        let configure = |provider| {
+            let builder = ServerConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()?;
+            let builder = match &clients {
+                None => builder.with_no_client_auth(),
+                Some((_, verifier)) => builder.with_client_cert_verifier(verifier.clone()),
+            };
+            let mut config = builder.with_cert_resolver(self.pair.clone());
+            config.alpn_protocols = Vec::from_iter(self.alpn.iter().map(|it| it.word().into()));
+            config.ignore_client_order = true;
+            // The client stores its session, so a flood of handshakes takes no memory here. Each resumption
+            // gives it the next ticket, so one is enough.
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.ticketer = Arc::clone(&ticketer);
+            config.send_tls13_tickets = 1;
+            Ok::<_, Error>(Arc::new(config))
         };
-        let mut config = builder.with_cert_resolver(self.pair.clone());
-        config.alpn_protocols = Vec::from_iter(self.alpn.iter().map(|it| it.word().into()));
-        config.ignore_client_order = true;
-        // The client stores its session, so a flood of handshakes takes no memory here. Each resumption
-        // gives it the next ticket, so one is enough.
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.ticketer = Ticketer::new()?;
-        config.send_tls13_tickets = 1;
         Ok(TicketPeriod {
-            config: Arc::new(config),
+            usual: configure(provider_without_large_curves())?,
+            with_large_curves: configure(crypto_provider())?,
             clients,
         })
     }
@@ -190,6 +189,19 @@ impl Port {
 struct ClientVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     first_expiry: Mutex<Option<SystemTime>>,
+}
+
+impl ClientVerifier {
+    /// Returns the version of the CAs, and a verifier that uses them.
+    fn start(cas: &Renewed<ClientCaFile>) -> Result<(u64, Arc<Self>), Error> {
+        let (version, roots) = (cas.version(), Arc::clone(&cas.get().roots));
+        let inner = WebPkiClientVerifier::builder_with_provider(roots, crypto_provider()).build();
+        let verifier = Self {
+            inner: inner.map_err(|error| Error::General(error.to_string()))?,
+            first_expiry: Mutex::default(),
+        };
+        Ok((version, Arc::new(verifier)))
+    }
 }
 
 impl ClientCertVerifier for ClientVerifier {

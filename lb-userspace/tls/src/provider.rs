@@ -4,6 +4,7 @@ use std::sync::{Arc, LazyLock};
 
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
+use rustls::server::Acceptor;
 use rustls::sign::SingleCertAndKey;
 use rustls::{CipherSuite, ClientConfig, Error, NamedGroup};
 
@@ -36,17 +37,32 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::clone(&PROVIDER)
 }
 
-/// Returns the algorithms for the port of a service, and for the web port.
-///
-/// They lack the key exchanges on P-384 and P-521. A server of rustls prefers these to X25519 whatever
-/// the order, so each client without ML-KEM would take several times the CPU time. Certificates can
-/// still use these curves.
-pub(crate) fn port_provider() -> Arc<CryptoProvider> {
+/// Returns the algorithms without the key exchanges on P-384 and P-521. A server of rustls prefers these to
+/// X25519 whatever the order, so most clients without ML-KEM would need a second round trip.
+pub(crate) fn provider_without_large_curves() -> Arc<CryptoProvider> {
     let mut provider = CryptoProvider::clone(&crypto_provider());
     provider
         .kx_groups
-        .retain(|group| !matches!(group.name(), NamedGroup::secp384r1 | NamedGroup::secp521r1));
+        .retain(|group| !is_large_curve(group.name()));
     Arc::new(provider)
+}
+
+/// Returns true if these first bytes of a client are a whole hello, whose first known group is such a curve.
+pub(crate) fn prefers_large_curve(mut hello: &[u8]) -> bool {
+    let mut acceptor = Acceptor::default();
+    let Ok(Ok(Some(accepted))) = acceptor.read_tls(&mut hello).map(|_| acceptor.accept()) else {
+        return false;
+    };
+    let (hello, provider) = (accepted.client_hello(), crypto_provider());
+    let is_known = |group: &&NamedGroup| provider.kx_groups.iter().any(|it| it.name() == **group);
+    let first = hello
+        .named_groups()
+        .and_then(|groups| groups.iter().find(is_known));
+    first.is_some_and(|&group| is_large_curve(group))
+}
+
+const fn is_large_curve(group: NamedGroup) -> bool {
+    matches!(group, NamedGroup::secp384r1 | NamedGroup::secp521r1)
 }
 
 /// Returns the settings of a client, with its own certificate if it has one.

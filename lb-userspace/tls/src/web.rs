@@ -5,7 +5,7 @@ use std::sync::Arc;
 use lb_config::Certificate;
 use rustls::ServerConfig;
 
-use crate::provider::port_provider;
+use crate::provider::crypto_provider;
 use crate::rules::{PairFiles, Usage};
 use crate::{FileError, Renewed, Report, Source as _};
 
@@ -39,7 +39,7 @@ impl WebCertificate {
     /// A file cannot be used.
     pub fn read(files: &Certificate) -> Result<Self, FileError> {
         let pair = Renewed::start(name_files(files))?;
-        let mut config = ServerConfig::builder_with_provider(port_provider())
+        let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| FileError::new(files.chain.offset, error.to_string()))?
             .with_no_client_auth()

@@ -62,7 +62,7 @@ async fn run(session: &Session, socket: &Socket, pending: &mut Vec<u8>) -> Resul
     }
     session.set_security(Security::Handshake);
     let handshake = async {
-        let tls = Tls::new(port.accept().map_err(HandshakeError::Tls)?, None);
+        let tls = Tls::new(port.accept(pending).map_err(HandshakeError::Tls)?, None);
         let turns = &session.thread.handshake_turns;
         socket
             .encrypt(tls, std::mem::take(pending), Some(turns))

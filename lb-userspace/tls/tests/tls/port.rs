@@ -35,18 +35,23 @@ fn the_port_selects_the_version_of_http_and_a_cheap_key_exchange() {
     assert_eq!(server.alpn_protocol(), Some(&b"http/1.1"[..]));
     assert_eq!(group(&server), NamedGroup::X25519MLKEM768);
 
-    // Like OpenSSL 3.0, this client offers X25519, P-256 and P-384.
-    let mut provider = CryptoProvider::clone(&crypto_provider());
-    provider.kx_groups.remove(0);
-    for version in [&version::TLS12, &version::TLS13] {
-        let client = ClientConfig::builder_with_provider(Arc::new(provider.clone()))
+    // Like OpenSSL 3.0, the first client offers X25519, P-256 and P-384. The second one begins with P-384.
+    let cases = [(1, NamedGroup::X25519), (3, NamedGroup::secp384r1)];
+    let versions = [&version::TLS12, &version::TLS13];
+    for ((first, expected), version) in cases
+        .into_iter()
+        .flat_map(|case| versions.map(|it| (case, it)))
+    {
+        let mut provider = CryptoProvider::clone(&crypto_provider());
+        provider.kx_groups.drain(..first);
+        let client = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&[version])
             .unwrap()
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(Verifier::new(&site.tls(None)).unwrap()))
             .with_no_client_auth();
         let [_, server] = connect(&client, &port).unwrap();
-        assert_eq!(group(&server), NamedGroup::X25519);
+        assert_eq!(group(&server), expected);
         assert_eq!(server.handshake_kind(), Some(HandshakeKind::Full));
         assert!(is_resumed(&client, &port));
     }

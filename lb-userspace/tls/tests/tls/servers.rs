@@ -27,7 +27,7 @@ fn start_server(site: &mut Site, host: &str, client_cas: Option<&str>) -> Arc<Po
 fn connect(servers: &Servers, host: u8, server: &Port) -> Result<[Connection; 2], Failed> {
     shake_hands(
         servers.connect(address(host), Alpn::Http2).unwrap(),
-        server.accept().unwrap(),
+        server.accept(&[]).unwrap(),
     )
 }
 

@@ -179,10 +179,15 @@ pub fn shake_hands(
 /// Connects to the port as a client of `localhost`.
 pub fn connect(client: &ClientConfig, port: &Port) -> Result<[Connection; 2], Failed> {
     let name = "localhost".try_into().unwrap();
-    shake_hands(
+    let (mut client, mut hello) = (
         ClientConnection::new(Arc::new(client.clone()), name).unwrap(),
-        port.accept().unwrap(),
-    )
+        Vec::new(),
+    );
+    client.write_tls(&mut hello).unwrap();
+    let mut server = port.accept(&hello).unwrap();
+    server.read_tls(&mut &hello[..]).unwrap();
+    server.process_new_packets().map_err(Failed::Server)?;
+    shake_hands(client, server)
 }
 
 #[track_caller]
