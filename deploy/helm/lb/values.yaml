@@ -37,6 +37,9 @@ services:
     # For a DaemonSet: an address that no pod, Service or host uses.
     address: 192.0.2.10
     annotations: {}
+    # For https://: a Secret with tls.crt and tls.key, in the namespace of the release. The service
+    # then has the mode http, and the files of the Secret are in /etc/lb-tls/ENTRY.
+    tlsSecret: ""
     # The keys of the service in lb.toml.
     settings:
       route: leader

@@ -68,9 +68,14 @@ listen = "{{ ternary "${env:POD_IP}" "0.0.0.0" $onNodes }}:{{ int .Values.webPor
 {{- if $onNodes }}
   {{- $listen = printf "%v:%s" $service.address (include "lb.port" (list $ $service)) }}
 {{- end }}
+{{- $keys := dict "listen" $listen "pool" $.Values.service }}
+{{- if $service.tlsSecret }}
+  {{- $tls := dict "certificate" (printf "/etc/lb-tls/%s/tls.crt" $name) "key" (printf "/etc/lb-tls/%s/tls.key" $name) }}
+  {{- $keys = merge $keys (dict "mode" "http" "tls" $tls) }}
+{{- end }}
 
 [service.{{ $name }}]
-{{- include "lb.table" (list (dict "listen" $listen "pool" $.Values.service) $service.settings) }}
+{{- include "lb.table" (list $keys $service.settings) }}
 {{- end }}
 {{- end }}
 {{ end }}

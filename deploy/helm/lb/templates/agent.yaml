@@ -81,6 +81,12 @@ spec:
             {{- if .Values.login.secret }}
             - { name: login, mountPath: /etc/lb-login, readOnly: true }
             {{- end }}
+            {{- /* Whole directories: with subPath, the kubelet would deliver no renewal. */}}
+            {{- range $name, $service := .Values.services }}
+            {{- if and $service $service.tlsSecret }}
+            - { name: tls-{{ $name }}, mountPath: /etc/lb-tls/{{ $name }}, readOnly: true }
+            {{- end }}
+            {{- end }}
             {{- with .Values.volumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         - { name: config, configMap: { name: {{ include "lb.name" . | quote }} } }
@@ -95,6 +101,11 @@ spec:
           secret:
             secretName: {{ quote . }}
             items: [{ key: {{ quote $.Values.login.key }}, path: password }]
+        {{- end }}
+        {{- range $name, $service := .Values.services }}
+        {{- if and $service $service.tlsSecret }}
+        - { name: tls-{{ $name }}, secret: { secretName: {{ quote $service.tlsSecret }} } }
+        {{- end }}
         {{- end }}
         {{- with .Values.volumes }}{{ toYaml . | nindent 8 }}{{ end }}
 {{- if and (not $onNodes) (gt (int .Values.replicas) 1) }}

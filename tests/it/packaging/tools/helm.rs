@@ -111,6 +111,40 @@ fn values_keep_their_type_and_cannot_add_keys() {
 }
 
 #[test]
+fn a_secret_gives_a_service_tls_and_is_mounted_so_that_renewals_arrive() {
+    if !has_requirements(&["helm"]) {
+        return;
+    }
+    for kind in ["Deployment", "DaemonSet"] {
+        let clients = json!({ "tls": { "client_ca_file": "/etc/lb-tls/write/ca.crt" } });
+        let values = json!({
+            "kind": kind, "system": "etcd", "service": "etcd",
+            "services": { "read": null, "write": { "tlsSecret": "api", "settings": clients } },
+        });
+        let printed = configuration(&values);
+        for part in [
+            "mode = \"http\"",
+            "certificate = \"/etc/lb-tls/write/tls.crt\"",
+            "key = \"/etc/lb-tls/write/tls.key\"",
+            "client_ca_file = \"/etc/lb-tls/write/ca.crt\"",
+        ] {
+            assert!(printed.contains(part), "{part}\n{printed}");
+        }
+        let manifests = text_of(template(&values));
+        for part in [
+            "- { name: tls-write, mountPath: /etc/lb-tls/write, readOnly: true }",
+            "- { name: tls-write, secret: { secretName: \"api\" } }",
+        ] {
+            assert!(manifests.contains(part), "{part}\n{manifests}");
+        }
+        // The check before an installation has no Secret, which cert-manager may create later.
+        let (_, file) = manifests.split_once("  lb.toml: |\n").unwrap();
+        let (file, _) = file.split_once("\n---").unwrap();
+        text_of(run("lb", &["check", "--offline", "-f", "-"], file));
+    }
+}
+
+#[test]
 fn an_error_names_the_value() {
     if !has_requirements(&["helm"]) {
         return;
