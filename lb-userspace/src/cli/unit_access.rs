@@ -1,5 +1,6 @@
 //! Finds what works for root, but not for `lb.service`, which runs as the user `lb`.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 use std::{fs, thread};
@@ -10,6 +11,8 @@ use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
 /// Files in this directory are meant for the unit.
 const CONFIG_DIRECTORY: &str = "/etc/lb";
+/// `ProtectHome` and `PrivateTmp` hide these directories from the unit, whatever their permissions are.
+const HIDDEN_DIRECTORIES: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 /// The only place in which the unit may write a log.
 const LOG_DIRECTORY: &str = "/var/log/lb";
 
@@ -20,12 +23,9 @@ pub(super) fn problems(
     config: &Config,
     read_files: impl Fn() -> Vec<String> + Sync,
 ) -> Vec<String> {
-    let is_for_unit = geteuid().is_root() && file.starts_with(CONFIG_DIRECTORY);
-    let users = is_for_unit.then(|| fs::read_to_string("/etc/passwd").ok());
-    let Some(ids) = users.flatten().as_deref().and_then(find_ids) else {
+    let Some((ids, groups)) = find_user().filter(|_| file.starts_with(CONFIG_DIRECTORY)) else {
         return Vec::new();
     };
-    let groups = find_groups(&fs::read_to_string("/etc/group").unwrap_or_default());
     let mut problems = as_user(ids, &groups, || {
         let own = fs::File::open(file).err();
         Vec::from_iter(
@@ -36,11 +36,21 @@ pub(super) fn problems(
     });
     let for_root = read_files();
     problems.retain(|problem| !for_root.contains(problem));
-    for problem in &mut problems {
+    let hidden =
+        Vec::from_iter(tls_files(config).filter_map(|file| Some((file, describe_hidden(file)?))));
+    // Other permissions would not help with such a file.
+    problems.retain(|it| {
+        !hidden
+            .iter()
+            .any(|(file, _)| it.starts_with(&format!("{} ", file.display())))
+    });
+    // The errors about certificates and secrets already name the unit and the fix.
+    for problem in problems.iter_mut().filter(|it| !it.contains("lb.service")) {
         *problem = format!(
             "for the user of lb.service, {problem}; let the user or the group lb read it, and enter its directory"
         );
     }
+    problems.extend(hidden.into_iter().map(|(_, text)| text));
     if let LogOutput::File(path) = &config.log.output
         && !path.starts_with(LOG_DIRECTORY)
     {
@@ -50,6 +60,72 @@ pub(super) fn problems(
         ));
     }
     problems
+}
+
+/// Returns a message for each of `files` that the unit could not read. Returns none if this host has
+/// no such unit, or if this process is not root's.
+pub(super) fn unreadable(files: &[&Path]) -> Vec<String> {
+    let Some((ids, groups)) = find_user() else {
+        return Vec::new();
+    };
+    let describe = |file: &&Path| {
+        describe_hidden(file).or_else(|| {
+            let mut denied = as_user(ids, &groups, || {
+                Vec::from_iter(fs::File::open(file).err().map(|error| error.to_string()))
+            });
+            denied.pop().map(|why| {
+            format!(
+                "lb.service runs as the user lb, which cannot read {}: {why}; give the file the \
+                 group lb and the mode 0640, and let that user enter its directory",
+                file.display()
+            )
+        })
+        })
+    };
+    files.iter().filter_map(describe).collect()
+}
+
+/// Returns the files of `tls` and `server_tls` in all services.
+fn tls_files(config: &Config) -> impl Iterator<Item = &Path> {
+    let services = config.services.values();
+    let ports = services.clone().filter_map(|it| it.tls.as_deref());
+    let ports = ports.flat_map(|it| {
+        [
+            Some(&it.certificate),
+            it.key.as_ref(),
+            it.client_ca_file.as_ref(),
+        ]
+    });
+    let servers = services.filter_map(|it| Some(&it.server_tls.as_ref()?.tls));
+    let servers =
+        servers.flat_map(|it| [&it.certificate, &it.key, &it.ca_file].map(Option::as_ref));
+    BTreeSet::from_iter(
+        ports
+            .chain(servers)
+            .flatten()
+            .map(|file| file.path.as_path()),
+    )
+    .into_iter()
+}
+
+/// Returns a message if the unit does not see `file`, or the file to which it links.
+fn describe_hidden(file: &Path) -> Option<String> {
+    let target = fs::canonicalize(file).unwrap_or_default();
+    let contains = |directory: &&str| file.starts_with(directory) || target.starts_with(directory);
+    let directory = HIDDEN_DIRECTORIES.into_iter().find(contains)?;
+    Some(format!(
+        "lb.service sees no files in {directory}; copy {} to {CONFIG_DIRECTORY}, with the group lb \
+         and the mode 0640",
+        file.display()
+    ))
+}
+
+/// Returns the IDs and the further groups of the unit's user, if this process is root's.
+fn find_user() -> Option<((Uid, Gid), Vec<Gid>)> {
+    let users = fs::read_to_string("/etc/passwd").ok()?;
+    let ids = find_ids(&users).filter(|_| geteuid().is_root())?;
+    let groups = find_groups(&fs::read_to_string("/etc/group").unwrap_or_default());
+    Some((ids, groups))
 }
 
 /// Returns whether the unit may reset the connections of containers. Returns `None` if `file` is not
@@ -147,6 +223,15 @@ mod tests {
             );
         }
         assert_eq!(allows_other_namespaces("LoadState=not-found"), None);
+    }
+
+    #[test]
+    fn the_hidden_directories_are_those_of_the_unit() {
+        let unit = include_str!("../../package/lb.service");
+        assert!(unit.contains("\nProtectHome=yes\n") && unit.contains("\nPrivateTmp=yes\n"));
+        let text = describe_hidden(Path::new("/home/ann/api.key")).unwrap();
+        assert!(text.contains("in /home; copy /home/ann/api.key"), "{text}");
+        assert_eq!(describe_hidden(Path::new("/homes/api.key")), None);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod grpc;
 pub mod http_option;
+mod http_tls;
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};

@@ -8,6 +8,7 @@
 
 mod certificate;
 mod explain;
+mod names;
 mod p521;
 mod pem;
 mod port;
@@ -23,6 +24,7 @@ mod web;
 
 pub use certificate::{Validity, format_date};
 pub use explain::{explain_tls_error, is_about_client_certificate};
+pub use names::alternative_names;
 pub use pem::{KeyPair, read_certificates};
 pub use port::Port;
 pub use provider::{client_config, crypto_provider};

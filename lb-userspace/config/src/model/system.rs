@@ -110,6 +110,9 @@ pub struct InitHints {
     pub forwards_writes: bool,
     /// True if followers answer a read with current data by default, and do not just forward it.
     pub has_current_followers: bool,
+    /// A command with which the system's own client tries the port with TLS at `{url}`. The part in
+    /// square brackets is left out unless the clients need a certificate.
+    pub https_command: Option<String>,
     /// A setting with which the servers restrict their clients by address.
     pub client_list: Option<ClientList>,
     /// True if the checks always log in.

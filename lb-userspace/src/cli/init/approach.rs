@@ -38,6 +38,13 @@ impl Approach {
         Self::of_tables(system, [("check", check), ("role", target.role_keys())])
     }
 
+    /// Like [`Self::anonymous`] with TLS, but also without the certificate of the checks.
+    pub fn without_certificate(system: &'static System, target: &Target) -> Self {
+        let mut target = target.clone();
+        (target.access.cert_file, target.access.key_file) = (None, None);
+        Self::anonymous(system, Some(true), &target)
+    }
+
     /// Returns the approach of the agent.
     pub fn with_access(system: &'static System, tls: Option<bool>, target: &Target) -> Self {
         let tables = [

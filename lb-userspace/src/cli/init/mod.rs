@@ -10,6 +10,7 @@ mod approach;
 mod ask;
 mod clients;
 mod conclude;
+mod http_files;
 mod keys;
 mod peers;
 mod plan;
@@ -95,25 +96,38 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     conclusion.plan.check_allowed_clients().map_err(invalid)?;
 
     let text = conclusion.plan.to_string();
-    let lro_advice = match Config::parse(&text) {
-        Ok(config) => runtime.block_on(lro_advice(&config)),
-        // Only the configuration knows how many balancers and which addresses it accepts.
-        Err(problems) if conclusion.plan.peers.is_some() => return Err(invalid_peers(problems)),
-        Err(_) => None,
+    let plan = &conclusion.plan;
+    let access = &plan.pool.access;
+    let advice = match Config::parse(&text) {
+        Ok(config) => {
+            http_files::check(&config, access).map_err(invalid)?;
+            let mut advice = http_files::advise(&config, access);
+            advice.extend(runtime.block_on(lro_advice(&config)));
+            advice
+        }
+        // Only the configuration knows which balancers, addresses and paths it accepts.
+        Err(problems) if plan.peers.is_some() || access.http_certificate.is_some() => {
+            return Err(invalid_options(problems));
+        }
+        Err(_) => Vec::new(),
     };
     write!(out, "{text}")?;
     out.flush()?;
     let mut report = conclusion.report;
-    report.extend(lro_advice);
+    let server_names = ask::names_of_server(&target, &survey, &protocol);
+    report.extend(server_names.and_then(|names| conclude::describe_server_names(plan, &names)));
+    let port_names = ask::names_of_port(&target);
+    report.extend(conclude::describe_tls_port(plan, &protocol, port_names));
+    report.extend(advice);
     let nics = runtime.block_on(Nics::read()).unwrap_or_default();
-    let refused = conclusion.plan.describe_refused_networks(&nics);
+    let refused = plan.describe_refused_networks(&nics);
     report.extend(refused.map(|text| format!("\n{text}")));
     report.extend(conclusion.note.map(|note| format!("\n{note}")));
     log::print_line(&printable_lines(&report.join("\n")));
     Ok(())
 }
 
-fn invalid_peers(problems: Vec<Problem>) -> Failure {
+fn invalid_options(problems: Vec<Problem>) -> Failure {
     let mut messages = Vec::from_iter(problems.into_iter().map(|problem| problem.message));
     // Both services report an invalid VIP.
     messages.dedup();

@@ -1,10 +1,10 @@
 //! The settings of a configuration with one pool, a write service, a read service, and that of `--http`.
 
 use ipnet::IpNet;
-use lb_config::System;
+use lb_config::{CheckType, System};
 use toml::{Table, Value};
 
-use super::ask::Network;
+use super::ask::{Network, Reach};
 use super::peers::PeerLayout;
 use super::server_line::ServerLine;
 use super::target::{AccessOptions, Reads};
@@ -21,6 +21,13 @@ pub(super) struct Plan {
     pub peers: Option<PeerLayout>,
 }
 
+impl Plan {
+    /// Returns true if only programs on this host can connect to the services.
+    pub fn listens_on_loopback(&self) -> bool {
+        self.peers.is_none() && self.network.reach == Reach::Loopback
+    }
+}
+
 /// The only part that can change while the agent runs.
 #[derive(Clone, Debug)]
 pub(super) struct PoolPlan {
@@ -28,6 +35,8 @@ pub(super) struct PoolPlan {
     pub servers: Vec<ServerLine>,
     /// Whether the check port uses TLS. `None` if the system decides.
     pub tls: Option<bool>,
+    /// True if the service of `--http` reaches the servers with TLS.
+    pub has_server_tls: bool,
     pub access: AccessOptions,
     /// The networks to which the servers restrict their clients, if they do.
     pub admitted_clients: Vec<IpNet>,
@@ -44,6 +53,12 @@ pub(super) struct PoolPlan {
 }
 
 impl PoolPlan {
+    /// Returns true if checks with HTTP or gRPC use TLS.
+    pub fn checks_with_tls(&self) -> bool {
+        let by_default = self.access.wants_tls() || self.system.check_type() == CheckType::Https;
+        self.tls.unwrap_or(by_default)
+    }
+
     /// Returns true if followers get the reads at the port of `--http`. There, a client cannot choose,
     /// so data that may be stale needs `--reads followers`.
     pub fn spreads_http_reads(&self) -> bool {

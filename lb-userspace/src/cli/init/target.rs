@@ -1,7 +1,7 @@
 //! What the command line says about a cluster: `SYSTEM://USER:PASSWORD@HOST:PORT,HOST/DATABASE`, and
 //! the options. For `raft://`, the path is that of the leader check.
 
-use std::path::{self, PathBuf};
+use std::path::{self, Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use lb_config::secrets::hide_passwords;
@@ -22,11 +22,26 @@ pub(in crate::cli) struct AccessOptions {
     /// server on this host has one of the two]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
     pub listen_port: Option<u16>,
-    /// A further port, for HTTP or gRPC without TLS: lb sends each write to the leader, also on a
+    /// A further port, for HTTP or gRPC: lb sends each write to the leader, also on a
     /// connection that the client keeps. Followers get its reads with `--reads followers`, or if their data is
     /// current: in etcd and raft-node
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub http: Option<u16>,
+    /// The certificate and its chain, for TLS at the port of --http. Servers with TLS need this
+    /// option, unless they are on loopback
+    #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires = "http")]
+    pub http_certificate: Option<PathBuf>,
+    /// The private key of --http-certificate [default: it is in that file]
+    #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires = "http_certificate")]
+    pub http_key: Option<PathBuf>,
+    /// The CA certificates of the clients: the port of --http only admits clients with a certificate
+    /// of these CAs
+    #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires = "http_certificate")]
+    pub http_client_ca: Option<PathBuf>,
+    /// The file with the certificate and key that lb shows to the servers for the clients of --http.
+    /// It must carry no rights, and needs --http-client-ca
+    #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires_all = ["http", "http_client_ca"])]
+    pub http_server_certificate: Option<PathBuf>,
     /// The clients that can connect: networks, `private` or `all` [default: private if all servers and
     /// the VIP have private addresses, else all]
     #[arg(long, value_name = "NETWORK[,NETWORK…]", value_delimiter = ',')]
@@ -99,6 +114,29 @@ impl AccessOptions {
     /// Returns true if the operator has asked for TLS.
     pub fn wants_tls(&self) -> bool {
         self.has_tls_scheme || self.ca_file.is_some() || self.cert_file.is_some()
+    }
+
+    /// Returns the files for TLS in the service of `--http`, each with its option.
+    pub fn http_files(&self) -> Vec<(&'static str, &Path)> {
+        let files = [
+            ("--http-certificate", &self.http_certificate),
+            ("--http-key", &self.http_key),
+            ("--http-client-ca", &self.http_client_ca),
+            ("--http-server-certificate", &self.http_server_certificate),
+        ];
+        let files = files.into_iter();
+        files
+            .filter_map(|(option, file)| Some((option, file.as_deref()?)))
+            .collect()
+    }
+
+    /// Returns true if the operator says that the servers have no TLS, whatever the system's default
+    /// is: by `--http` without a certificate. A secret is not sent in plain text on that word alone.
+    pub fn implies_plain_servers(&self) -> bool {
+        self.http.is_some()
+            && self.http_certificate.is_none()
+            && !self.wants_tls()
+            && !self.has_secret()
     }
 
     /// Returns true if there is a password or a token.

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use lb_config::Member;
+use lb_config::{Config, Member};
 use lb_engine::balancer::StateFile;
 use lb_engine::layers::MemberCache;
 use lb_host::network::nics::Nics;
@@ -18,7 +18,7 @@ use super::ask::{self, ClientProtocol, Network, Pages, Survey};
 use super::conclude::{self, UrlPool};
 use super::plan::{Plan, PoolPlan};
 use super::target::{AccessOptions, Reads, Target};
-use super::{Failure, invalid};
+use super::{Failure, http_files, invalid};
 
 /// Time between two attempts to examine a cluster that does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -57,9 +57,13 @@ pub(in crate::cli) fn configuration_for(
             (pool, Some(protocol), runtime.block_on(network))
         }
     };
-    let plan = with_possible_hook(conclude::single_balancer(pool, network));
+    let mut plan = with_possible_hook(conclude::single_balancer(pool, network));
     plan.check_allowed_clients().map_err(invalid)?;
-    check_http(&plan, protocol).map_err(invalid)?;
+    complete_http(&mut plan, protocol).map_err(invalid)?;
+    // The agent reports the errors of the text itself.
+    if let Ok(config) = Config::parse(&plan.to_string()) {
+        http_files::check(&config, &plan.pool.access).map_err(invalid)?;
+    }
     let nics = runtime.block_on(Nics::read()).unwrap_or_default();
     let notes = [
         conclude::describe_moved_ports(&plan),
@@ -116,7 +120,8 @@ impl Updater {
             Err(failure) => error!("{failure}"),
         }
         self.plan.network.has_private_servers = survey.network.has_private_servers;
-        if let Err(problem) = check_http(&self.plan, ask_protocol(&self.target, &survey).await) {
+        let protocol = ask_protocol(&self.target, &survey).await;
+        if let Err(problem) = complete_http(&mut self.plan, protocol) {
             // The two other services work without it.
             error!("{problem}");
             self.plan.pool.access.http = None;
@@ -178,16 +183,20 @@ async fn ask_protocol(target: &Target, survey: &Survey) -> Option<ClientProtocol
     Some(ClientProtocol::of(target, survey).await)
 }
 
-/// Checks the service of `--http`. A server that hangs must not prevent the start, so a doubt is only
-/// logged.
-fn check_http(plan: &Plan, protocol: Option<ClientProtocol>) -> Result<(), String> {
+/// Decides about TLS to the servers of `--http`, and checks that service. A server that hangs must not
+/// prevent the start, so a doubt is only logged.
+fn complete_http(plan: &mut Plan, protocol: Option<ClientProtocol>) -> Result<(), String> {
     let Some(protocol) = protocol else {
         return Ok(());
     };
+    plan.pool.has_server_tls = conclude::needs_server_tls(&plan.pool, &protocol);
     if let Some(doubt) = conclude::check_http(plan, &protocol)? {
         warn!("{doubt}");
     }
-    if protocol == ClientProtocol::Http2 && plan.pool.access.http.is_some() {
+    if let Some(note) = conclude::note_on_trusted_cas(&plan.pool) {
+        info!("{note}");
+    }
+    if protocol.is_grpc() && plan.pool.access.http.is_some() {
         info!("{}", conclude::GRPC_READS);
     }
     Ok(())

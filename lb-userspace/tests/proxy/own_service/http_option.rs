@@ -201,34 +201,34 @@ fn a_separate_port_for_clients_gets_one_request_without_the_login() {
 }
 
 #[test]
-fn servers_with_tls_or_another_protocol_are_refused() {
-    type Start = fn(&Port);
+fn a_separate_port_for_clients_with_tls_gets_server_tls() {
     let cluster = Cluster::start(only_primary);
-    let servers: [(Start, &str); 3] = [
-        (|port| serve_tls(port, b""), "need TLS"),
-        (
-            |port| serve_tls(port, b"HTTP/1.0 400 -\r\n\r\n"),
-            "need TLS",
-        ),
-        (
-            |port| drop(answer_with(port, b"-ERR unknown command\r\n")),
-            "do not speak HTTP",
-        ),
-    ];
-    for (start, reason) in servers {
+    for to_plain_text in [&b""[..], b"HTTP/1.0 400 -\r\n\r\n"] {
         let clients = client_port(&cluster);
-        start(&clients);
-        let arguments = with_client_port(&cluster, &clients);
-        expect_refusal(&arguments, &["--http=8080"], reason);
-        let (file, report) = run_init(&arguments, &[]);
-        assert!(!file.is_empty() && !report.contains(OFFER), "{report}");
-
-        let (mut agent, _http, _read_port) = agent_with_http(&arguments[0]);
-        agent.arguments.push(arguments[1].clone());
-        agent.spawn();
-        wait_for("the error", || agent.log().contains(reason).then_some(()));
-        assert!(!agent.log().contains("listens on"), "{}", agent.log());
+        serve_tls(&clients, to_plain_text);
+        let (file, report) = run_init(&with_client_port(&cluster, &clients), &["--http=8080"]);
+        let services = Config::parse(&file).expect(&report).services;
+        assert!(services["http"].server_tls.is_some(), "{file}");
+        assert!(report.contains("with the CAs of this host"), "{report}");
     }
+}
+
+#[test]
+fn servers_with_another_protocol_are_refused() {
+    let (cluster, reason) = (Cluster::start(only_primary), "do not speak HTTP");
+    let clients = client_port(&cluster);
+    answer_with(&clients, b"-ERR unknown command\r\n");
+    let arguments = with_client_port(&cluster, &clients);
+    expect_refusal(&arguments, &["--http=8080"], reason);
+    let (file, report) = run_init(&arguments, &[]);
+    assert!(!file.is_empty() && !report.contains(OFFER), "{report}");
+
+    let (mut agent, _http, _read_port) = agent_with_http(&arguments[0]);
+    agent.arguments.push(arguments[1].clone());
+    agent.spawn();
+    wait_for("the error", || agent.log().contains(reason).then_some(()));
+    assert!(!agent.log().contains("listens on"), "{}", agent.log());
+
     let (redis, _) = crate::init::redis("role:master\r\n");
     expect_refusal(
         &[format!("redis://{redis}")],

@@ -8,6 +8,7 @@ use lb_checks::probe::inspect::probe_port;
 use lb_config::{CheckType, System};
 use lb_engine::{CheckReport, Outcome};
 use lb_host::network::resolver::SystemResolver;
+use lb_tls::is_about_client_certificate;
 
 use super::{leads, list, needs_login, variants};
 use crate::cli::init::approach::{Approach, TIMEOUT};
@@ -339,21 +340,34 @@ async fn identify(
     let has = |outcome| failures.iter().any(|found| found.report.outcome == outcome);
     let is_http2 = has(Outcome::OnlyHttp2);
     let is_turned_away = has(Outcome::Closed) || has(Outcome::InvalidAnswer);
+    // The attempt without TLS comes first, but says nothing about such a server.
+    let rejection = failures
+        .iter()
+        .position(|it| rejects_certificate(&it.report));
     match failures
         .iter()
         .position(|found| has_answered(&found.report))
     {
         Some(index) if is_named && !is_generic => Ok(failures.swap_remove(index)),
         index => Err(Mismatch {
-            why: describe_failure(failures.swap_remove(index.unwrap_or(0))),
+            why: describe_failure(failures.swap_remove(index.or(rejection).unwrap_or(0))),
             is_http2,
             may_speak_grpc: !uses_grpc && http.is_none() && (is_http2 || is_turned_away),
         }),
     }
 }
 
+fn rejects_certificate(report: &CheckReport) -> bool {
+    report.outcome == Outcome::TlsFailed && is_about_client_certificate(&report.detail)
+}
+
 /// Returns why the answer is not that of the system.
 fn describe_failure(found: Found) -> String {
+    if rejects_certificate(&found.report) {
+        return "it uses TLS, and requires a client certificate that it trusts; give one with \
+                --cert-file FILE and --key-file FILE, and its CA with --ca-file FILE"
+            .to_owned();
+    }
     let detail = found.report.detail;
     match found.report.http_status {
         // The check's advice is for a file.

@@ -3,6 +3,7 @@
 //! Only the given hosts and the members that they name are contacted. A password is only sent to a
 //! server whose system is known.
 
+mod certificates;
 mod client_list;
 mod contact;
 mod detect;
@@ -19,6 +20,7 @@ mod variants;
 
 use std::collections::BTreeSet;
 
+pub(super) use certificates::{names_of_port, names_of_server};
 pub(super) use contact::Contact;
 pub(super) use health::{Health, Status};
 use ipnet::IpNet;

@@ -57,10 +57,11 @@ pub fn for_file(
     report.extend(steps);
     let pool = PoolPlan {
         access,
+        has_server_tls: http::needs_server_tls(&pool, protocol),
         cluster_id: proposal.cluster_id.or(pool.cluster_id),
         role: proposal.role,
         offers: Offers {
-            read_paths: *protocol == ClientProtocol::Http2,
+            read_paths: protocol.is_grpc(),
             ..proposal.offers
         },
         ..pool
@@ -81,12 +82,12 @@ pub fn for_file(
         let why = format!("{doubt}; try again when that port answers, or remove the option");
         return Err(refusal(&[], &why));
     }
-    match (protocol, target.access.http) {
-        (ClientProtocol::Http, None) => report.push(http::OFFER.to_owned()),
-        (ClientProtocol::Http2, None) => report.push(http::GRPC_OFFER.to_owned()),
-        (ClientProtocol::Http2, Some(_)) => report.push(format!("\n{}", http::GRPC_READS)),
-        _ => {}
+    match target.access.http {
+        None => report.extend(http::offer(&plan, protocol)),
+        Some(_) if protocol.is_grpc() => report.push(format!("\n{}", http::GRPC_READS)),
+        Some(_) => {}
     }
+    report.extend(http::note_on_trusted_cas(&plan.pool).map(|note| format!("\n{note}")));
     let has_default_reads = target.access.http.is_some() && target.access.reads.is_none();
     if has_default_reads && !plan.pool.spreads_http_reads() {
         report.push(http::LEADER_READS.to_owned());

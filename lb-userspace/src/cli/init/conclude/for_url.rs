@@ -85,13 +85,11 @@ pub fn pool_of_url(
 /// Returns the pool with the hosts of the command line, for a cluster that does not answer.
 pub fn pool_of_silent_url(system: &'static System, target: &Target, stored: &[Member]) -> PoolPlan {
     let access = &target.access;
-    // With `--http`, the operator says that the servers have no TLS, whatever the system's default is.
-    // A secret is not sent in plain text on that word alone.
-    let is_plain = access.http.is_some() && !access.wants_tls() && !access.has_secret();
     PoolPlan {
         system,
         servers: ServerLine::of_hosts(system, &target.hosts, system.port()),
-        tls: is_plain.then_some(false),
+        tls: access.implies_plain_servers().then_some(false),
+        has_server_tls: false,
         access: access.clone(),
         admitted_clients: Vec::new(),
         has_session_login: asks_another_program(system) && access.token_file.is_none(),

@@ -7,13 +7,15 @@ mod for_url;
 mod grpc;
 mod http;
 mod status_page;
+mod tls;
 
 pub(super) use for_file::{Host, for_file};
 pub(super) use for_url::{UrlPool, pool_of_silent_url, pool_of_url};
 pub(super) use grpc::why_wait;
-pub(super) use http::{GRPC_READS, check_http};
+pub(super) use http::{GRPC_READS, check_http, needs_server_tls, note_on_trusted_cas};
 use lb_config::text::printable_lines;
 pub(super) use status_page::further_paths;
+pub(super) use tls::{describe_server_names, describe_tls_port};
 use toml::Value;
 
 use super::ask::{ListUse, Network, Reach, Survey, WRITE_PORT};
@@ -28,6 +30,7 @@ fn plain_pool(target: &Target, survey: &Survey) -> PoolPlan {
         system: survey.system(),
         servers: members.map(|member| member.line.clone()).collect(),
         tls: survey.contact.tls,
+        has_server_tls: false,
         access: AccessOptions {
             grpc_service: survey.health.as_ref().map(|it| it.service.clone()),
             ..target.access.clone()

@@ -3,17 +3,20 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
+use std::sync::Arc;
 
 use lb_config::text::printable;
 use lb_config::toml_text::Writer;
-use lb_config::{Delivery, FileKeys, Hook, Mode, PeerKeys, Route, ServiceKeys, Vips};
+use lb_config::{
+    Delivery, FileKeys, Hook, Mode, PeerKeys, PortTls, Route, ServerTls, ServiceKeys, Tls, Vips,
+};
 use toml::toml;
 
 use crate::cli::init::ask::Reach;
 use crate::cli::init::keys::{check_keys, login_keys};
 use crate::cli::init::peers::{KEY_FILE, PeerLayout};
 use crate::cli::init::plan::{Offers, Plan, PoolPlan, RolePlan};
-use crate::cli::init::target::Reads;
+use crate::cli::init::target::{AccessOptions, Reads};
 
 /// The name of the only pool.
 const POOL: &str = "db";
@@ -182,12 +185,34 @@ fn write_services(file: &mut Writer, plan: &Plan) {
         let keys = ServiceKeys {
             mode: Some(Mode::Http),
             reads: plan.pool.spreads_http_reads().then_some(read_route),
+            tls: port_tls(&plan.pool.access).map(Arc::new),
+            server_tls: (plan.pool.has_server_tls).then(|| Arc::new(server_tls(&plan.pool.access))),
             ..ServiceKeys::default()
         };
         write_service("http", port, write_route, &describe_http(plan), (keys, ""));
         if plan.pool.offers.read_paths {
             file.offer(&[], &toml! { read_paths = ["/pkg.Service/Get"] });
         }
+    }
+}
+
+fn port_tls(access: &AccessOptions) -> Option<PortTls> {
+    Some(PortTls {
+        certificate: access.http_certificate.as_deref()?.into(),
+        key: access.http_key.as_deref().map(Into::into),
+        client_ca_file: access.http_client_ca.as_deref().map(Into::into),
+        alpn: Vec::new(),
+    })
+}
+
+/// Returns the keys of `server_tls`, without those that it inherits from the checks.
+fn server_tls(access: &AccessOptions) -> ServerTls {
+    ServerTls {
+        tls: Tls {
+            certificate: access.http_server_certificate.as_deref().map(Into::into),
+            ..Tls::default()
+        },
+        ..ServerTls::default()
     }
 }
 
@@ -202,6 +227,13 @@ fn describe_http(plan: &Plan) -> String {
                        OPTIONS are reads, unless read_paths or write_paths decides; the system can set both.",
     }
     .to_owned();
+    if plan.pool.access.http_server_certificate.is_some() {
+        comment +=
+            "\nThe servers see server_tls.certificate for each client, so it must carry no rights.";
+    }
+    if plan.pool.has_server_tls && plan.pool.access.http_certificate.is_none() {
+        comment += "\nThis port has no TLS, unlike the servers: add `tls` before you let other hosts connect.";
+    }
     if plan.peers.is_some() {
         comment += "\nThe connections of this service end when the VIP moves.";
     }
@@ -282,7 +314,6 @@ mod tests {
     use super::*;
     use crate::cli::init::ask::{Network, WRITE_PORT};
     use crate::cli::init::server_line::ServerLine;
-    use crate::cli::init::target::AccessOptions;
 
     #[test]
     fn direct_delivery_is_only_a_comment_for_balancers_on_the_hosts_of_servers() {
@@ -295,6 +326,7 @@ mod tests {
                     system: System::find("patroni").unwrap(),
                     servers: vec![ServerLine::at(server)],
                     tls: None,
+                    has_server_tls: false,
                     access: AccessOptions::default(),
                     admitted_clients: Vec::new(),
                     discover: None,
