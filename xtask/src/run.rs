@@ -43,6 +43,19 @@ pub struct Options {
     /// With a URL: a further port, which selects a server for each HTTP request. The demo always has one
     #[arg(long, requires = "url", conflicts_with_all = ["config", "tour"], value_name = "PORT")]
     http: Option<NonZeroU16>,
+    /// With --http: the certificate and its chain, for TLS at that port
+    #[arg(long, requires = "http", conflicts_with_all = ["config", "tour"], value_name = "FILE")]
+    http_certificate: Option<PathBuf>,
+    /// The private key of --http-certificate [default: it is in that file]
+    #[arg(long, requires = "http_certificate", value_name = "FILE")]
+    http_key: Option<PathBuf>,
+    /// The CA certificates of the clients, which then need a certificate at the port of --http
+    #[arg(long, requires = "http_certificate", value_name = "FILE")]
+    http_client_ca: Option<PathBuf>,
+    /// The file with the certificate and key that lb shows to the servers for the clients of --http.
+    /// It must carry no rights
+    #[arg(long, requires = "http_client_ca", value_name = "FILE")]
+    http_server_certificate: Option<PathBuf>,
     /// With a raft:// URL: the service that is only SERVING on the leader, in gRPC's health service
     #[arg(long, requires = "url", conflicts_with_all = ["config", "tour"], value_name = "NAME")]
     grpc_service: Option<String>,
@@ -147,6 +160,17 @@ impl Options {
         }
     }
 
+    /// Returns the options for TLS at the port of `--http`, each with its file.
+    fn http_files(&self) -> impl Iterator<Item = (&str, &Path)> {
+        let files = [
+            ("--http-certificate", &self.http_certificate),
+            ("--http-key", &self.http_key),
+            ("--http-client-ca", &self.http_client_ca),
+            ("--http-server-certificate", &self.http_server_certificate),
+        ];
+        (files.into_iter()).filter_map(|(option, file)| Some((option, file.as_deref()?)))
+    }
+
     /// Finds typing errors before the build, which takes minutes.
     fn check(&self) -> Result<()> {
         // With sudo, `lb` may be able to read a directory that the user cannot.
@@ -156,6 +180,9 @@ impl Options {
                 "{} does not exist; the README shows a file, and a URL needs none",
                 file.display()
             );
+        }
+        if let Some((option, file)) = self.http_files().find(|(_, file)| is_missing(file)) {
+            bail!("{option}: {} does not exist", file.display());
         }
         if let Some(url) = &self.url {
             ensure!(
@@ -198,6 +225,9 @@ impl Options {
         if let Some(port) = self.http {
             arguments.extend(["--http".into(), port.to_string().into()]);
         }
+        for (option, file) in self.http_files() {
+            arguments.extend([option.into(), file.into()]);
+        }
         if let Some(name) = &self.grpc_service {
             arguments.extend(["--grpc-service", name].map(OsString::from));
         }
@@ -239,6 +269,9 @@ mod tests {
             arguments("raft://a --grpc-service kv.Leader"),
             "run raft://a --grpc-service kv.Leader"
         );
+        let tls = "raft://a --http 8443 --http-certificate a --http-key b --http-client-ca c \
+                   --http-server-certificate d";
+        assert_eq!(arguments(tls), format!("run {tls}").as_str());
         assert_eq!(arguments("--config a.toml"), "run --config a.toml");
         for line in [
             "--interface eth0",
@@ -249,10 +282,16 @@ mod tests {
             "--config a --grpc-service kv.Leader",
             "--config a --http 8080",
             "raft://a --http 0",
+            "raft://a --http-certificate a",
+            "raft://a --http 8443 --http-key a",
         ] {
             assert!(parse(line).is_err(), "{line}");
         }
-        for line in ["--config /no/such/file", "n1:8081"] {
+        for line in [
+            "--config /no/such/file",
+            "n1:8081",
+            "raft://a --http 1 --http-certificate /no/such/file",
+        ] {
             assert!(parse(line).unwrap().check().is_err(), "{line}");
         }
     }
