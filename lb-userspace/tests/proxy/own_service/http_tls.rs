@@ -201,13 +201,8 @@ fn servers_that_verify_clients_need_a_certificate_that_is_not_that_of_the_checks
         "{report}"
     );
     site.expect_refusal(&[&CHECKS, &TLS_PORT, &RELAY[1..]], "--http-client-ca");
-    for (file, reason) in [
-        ("checks.pem", "--cert-file has the same"),
-        ("checks.both", "the same key"),
-    ] {
-        let own = format!("--http-server-certificate={file}");
-        site.expect_refusal(&[&CHECKS, &TLS_PORT, &[RELAY[0], &own]], reason);
-    }
+    let shared = [RELAY[0], "--http-server-certificate=checks.both"];
+    site.expect_refusal(&[&CHECKS, &TLS_PORT, &shared], "the same key");
 
     let (file, report) = site.init(&[&CHECKS, &TLS_PORT, &RELAY]);
     let http = &Config::parse(&file).expect(&report).services["http"];

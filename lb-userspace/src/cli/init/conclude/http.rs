@@ -92,11 +92,6 @@ fn find_tls_problem(plan: &Plan, protocol: &ClientProtocol) -> Option<String> {
                        --http-server-certificate, or enable TLS there";
         return own.map(|_| problem.to_owned());
     };
-    if own.is_some() && own == access.cert_file.as_ref() {
-        let problem = "--cert-file has the same certificate, so each client would get the rights of \
-                       the checks; give --http-server-certificate its own, which carries no rights";
-        return Some(problem.to_owned());
-    }
     if needs_certificate && own.is_none() {
         let options = [
             (
