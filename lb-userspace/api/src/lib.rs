@@ -395,7 +395,7 @@ pub struct PoolStatus {
     /// True if a switchover loses the writes of open connections, so that a pause with a command drains them.
     #[serde(default)]
     pub loses_writes_in_switchover: bool,
-    /// False if its checks show that the servers are databases, or need TLS.
+    /// False if its checks show that the servers are databases.
     #[serde(default)]
     pub may_speak_http: bool,
     /// The parts of messages that depend on its system.

@@ -10,7 +10,7 @@ use lb_config::{Alpn, Config, Server, Service, ServiceName, Tls};
 use parking_lot::{Mutex, RwLock};
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, ClientConnection, Error};
+use rustls::{AlertDescription, ClientConfig, ClientConnection, Error};
 use tracing::warn;
 
 use crate::explain::explain_server_error;
@@ -23,6 +23,8 @@ use crate::{Failure, FileError, Renewed, Report, client_config};
 const SESSION_LIFETIME: Duration = Duration::from_mins(1);
 /// The size of the cache for one server. rustls stores at most 8 tickets of it.
 const SESSIONS_MAX: usize = 32;
+/// Time without handshakes after one end has rejected the other. Otherwise, each request would cost one.
+const PAUSE_TIME: Duration = Duration::from_secs(1);
 /// How long the status shows a failed handshake, unless a later one succeeds.
 const WARNING_TIME: Duration = Duration::from_mins(10);
 
@@ -56,6 +58,8 @@ struct Peer {
     expected_name: Option<ServerName<'static>>,
     /// rustls stores sessions by the expected name, which all servers may share.
     sessions: Mutex<Option<Sessions>>,
+    /// When one end has last rejected the other.
+    rejected: Mutex<Option<Instant>>,
     counters: Arc<Counters>,
 }
 
@@ -107,6 +111,7 @@ impl Servers {
                     server: server.name.clone(),
                     expected_name,
                     sessions: Mutex::default(),
+                    rejected: Mutex::default(),
                     counters: counters
                         .get(&server.name)
                         .map(|it| Arc::clone(it))
@@ -127,6 +132,12 @@ impl Servers {
 
     fn find(&self, server: SocketAddr) -> Option<Arc<Peer>> {
         self.peers.read().get(&server).cloned()
+    }
+
+    /// Returns true if a handshake with this server has just been rejected, so that no other should begin.
+    pub fn is_paused(&self, server: SocketAddr) -> bool {
+        let rejected = self.find(server).and_then(|peer| *peer.rejected.lock());
+        rejected.is_some_and(|time| time.elapsed() < PAUSE_TIME)
     }
 
     /// Begins the handshake with a server, which is only offered `protocol`. `server` has the port of the service.
@@ -180,6 +191,11 @@ impl Servers {
             Failure::TimedOut => "it has not finished the handshake in time".to_owned(),
             Failure::Closed => "it has closed the connection during the handshake".to_owned(),
         };
+        // One client with the wrong version of HTTP must not delay the others.
+        let lacks_version = Error::AlertReceived(AlertDescription::NoApplicationProtocol);
+        if matches!(failure, Failure::Tls(error) if *error != lacks_version) {
+            *peer.rejected.lock() = Some(Instant::now());
+        }
         peer.counters.count_failure(failure.cause());
         if peer.counters.is_log_due() {
             let (service, server) = (&self.verifier.source().service, &peer.server);

@@ -367,7 +367,7 @@ impl Agent {
             loses_writes_in_switchover: (self.config.pools.get(&pool.name))
                 .is_some_and(lb_config::Pool::loses_writes_in_switchover),
             may_speak_http: (self.config.pools.get(&pool.name))
-                .is_some_and(|pool| !is_database(pool) && pool.check.tls.is_none()),
+                .is_some_and(|pool| !is_database(pool)),
             advice: (*pool.settings.advice).clone(),
             checks: pool.checks.clone(),
             problem: pool.problem(),

@@ -187,11 +187,15 @@ impl Explained {
     }
 
     pub(crate) fn to_response(self) -> Response<Bytes> {
-        let json = serde_json::json!({
+        let mut json = serde_json::json!({
             "error": self.error.name,
             "message": self.describe(),
             "may_be_applied": self.may_be_applied,
         });
+        // Vault's clients only show this field.
+        if self.error == OwnError::CERTIFICATE_LOGIN {
+            json["errors"] = [self.error.message].into();
+        }
         let mut response = Response::new(Bytes::from(format!("{json}\n")));
         *response.status_mut() = self.error.status;
         let headers = response.headers_mut();

@@ -72,6 +72,9 @@ impl ServerSocket {
         version: Alpn,
     ) -> Result<Box<Self>, ConnectError> {
         let server = peer.address;
+        if tls.is_some_and(|it| it.is_paused(server)) {
+            return Err(ConnectError::Tls);
+        }
         let descriptor = shared
             .reserve_descriptor()
             .ok_or(ConnectError::NoDescriptor)?;

@@ -13,7 +13,7 @@ const OWN: &str = "server_tls.certificate = 'DIR/own.pem'\nserver_tls.admit_anyo
 fn a_write_only_reaches_a_server_that_both_ends_trust() {
     let site = Site::<1>::start(&format!("{TO_LEADER}{SERVERS}{OWN}retries = 0"));
     let (authority, other) = (&site.authority, Authority::new());
-    let client = ask(&site.agent, PUT);
+    let (client, start) = (ask(&site.agent, PUT), Instant::now());
     // In TLS 1.3, the second server only refuses after `lb` has sent the request.
     for (own, clients) in [(&other, authority), (authority, &other)] {
         let error = try_read(own.accept(site.servers[0].accept(), Some(clients))).unwrap_err();
@@ -21,6 +21,8 @@ fn a_write_only_reaches_a_server_that_both_ends_trust() {
     }
     let mut server = authority.accept(site.servers[0].accept(), Some(authority));
     assert_eq!(read(&mut server), PUT);
+    // Each rejection pauses the handshakes with that server.
+    assert!(start.elapsed() >= Duration::from_secs(2));
     assert_eq!(server.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
     send(&mut server, OK);
     expect_status(&client, 200);
@@ -137,5 +139,6 @@ fn no_client_logs_in_to_vault_with_the_certificate_of_lb() {
     ));
     site.agent.lb(&["reload"]);
     let client = ask(&site.agent, &PUT.replace("/kv", "/v1/auth/cert/login"));
-    assert!(expect_status(&client, 403).contains("layer 4"));
+    let answer = expect_status(&client, 403);
+    assert!(answer.contains("layer 4") && answer.contains(r#""errors":["#));
 }
