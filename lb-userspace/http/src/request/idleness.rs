@@ -8,7 +8,7 @@ use tokio::sync::futures::OwnedNotified;
 use tokio::task::unconstrained;
 use tokio::time::{Sleep, sleep};
 
-use super::{LAST_SILENCE, Session, Stage};
+use super::{LAST_SILENCE, Security, Session, Stage};
 use crate::transport::Socket;
 
 /// The time between two looks at a busy connection.
@@ -80,7 +80,9 @@ impl Idleness {
             silence if silence >= timeout => Poll::Ready(()),
             silence if silence < YIELD_TIME => Poll::Pending,
             _ => {
-                let notified = || Box::pin(settings.state.needs_room.clone().notified_owned());
+                let is_handshake =
+                    matches!(session.security(), Security::Unknown | Security::Handshake);
+                let notified = || Box::pin(settings.state.room.offer(is_handshake));
                 needs_room
                     .get_or_insert_with(notified)
                     .as_mut()

@@ -5,6 +5,7 @@ mod counters;
 mod descriptors;
 mod memory;
 mod record;
+mod room;
 mod settings;
 
 use std::sync::Arc;

@@ -11,9 +11,9 @@ use lb_common::wire::proxy_header::Version;
 use lb_config::{Config, ForwardedFor, Mode, Pool, Route, Service, ServiceName};
 use lb_tls::ServiceTls;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 
 use super::RequestCounters;
+use super::room::Room;
 use crate::decision::Paths;
 use crate::decision::repeat::Budget;
 use crate::decision::search::Rules;
@@ -68,9 +68,7 @@ pub(crate) struct State {
     pub(crate) budget: Budget,
     /// The last client that has begun a TLS handshake.
     pub(crate) tls_client: Mutex<Option<(IpAddr, Instant)>>,
-    /// Closes the connection that has been idle for the longest time. Servers close idle connections
-    /// after seconds, so limits that suit them leave no room for clients that stay for `idle_timeout`.
-    pub(crate) needs_room: Arc<Notify>,
+    pub(crate) room: Room,
 }
 
 impl Services {

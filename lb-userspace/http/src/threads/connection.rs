@@ -120,7 +120,7 @@ impl Connection<'_> {
                 Err(refusal) => return Err(reject(refusal.reason, End::Reset)),
             };
             let (settings, now) = (session.settings(), Instant::now());
-            settings.state.needs_room.notify_one();
+            settings.state.room.make();
             let deadline = *deadline.get_or_insert(now + settings.rules.queue_timeout);
             if !refusal.can_wait || now >= deadline {
                 // An answer would need a handshake, which a full service should not pay for.

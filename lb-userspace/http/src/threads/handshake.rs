@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ pub(super) async fn accept(
         pin!(run(session, socket, pending)),
         pin!(sleep(HANDSHAKE_TIME)),
     );
+    let state = Arc::clone(&session.settings().state);
+    let _running = state.room.begin_handshake();
     let (mut idleness, mut needs_room) = (Idleness::new(), None);
     poll_fn(|context| {
         std::task::ready!(session.poll_permission())?;

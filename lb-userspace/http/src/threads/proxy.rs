@@ -205,7 +205,7 @@ impl HttpProxy {
     pub fn make_room(&self, listen: SocketAddr) {
         self.shared.descriptors.reclaim();
         if let Some(settings) = self.services.lock().get(listen) {
-            settings.state.needs_room.notify_one();
+            settings.state.room.make();
         }
     }
 

@@ -69,12 +69,16 @@ impl Socket {
         turns: Option<&Mutex<()>>,
     ) -> Result<(), HandshakeError> {
         let mut tls = Box::new(RefCell::new(tls));
-        let handshake = tls.get_mut();
+        let (handshake, mut is_first) = (tls.get_mut(), true);
         loop {
             let turn = match turns {
                 Some(turns) => Some(turns.lock().await),
                 None => None,
             };
+            // The first step costs most, and is of no use for a client that has given up meanwhile.
+            if std::mem::take(&mut is_first) && self.tcp.has_ended() {
+                return Err(HandshakeError::Closed);
+            }
             handshake.advance(&self.tcp, &std::mem::take(&mut arrived))?;
             if let Some(_turn) = turn {
                 yield_now().await;

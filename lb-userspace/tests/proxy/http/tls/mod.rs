@@ -214,16 +214,22 @@ fn an_upgraded_connection_runs_until_both_ends_or_its_leader_is_replaced() {
 }
 
 #[test]
-fn silent_handshakes_make_room_for_a_client() {
-    let site = Site::<1>::start(&format!("{TO_LEADER}{PORT}max_connections = 2"));
-    let _silent = [ask(&site.agent, ""), ask(&site.agent, "\x16\x03\x01")];
+fn silent_handshakes_make_room_before_an_idle_client_does() {
+    let site = Site::<1>::start(&format!("{TO_LEADER}{PORT}max_connections = 3"));
+    let mut idle = site.connect();
+    site.pass(&mut idle, GET);
+    thread::sleep(Duration::from_secs(1));
+    let silent = [ask(&site.agent, ""), ask(&site.agent, "\x16\x03\x01")];
+    site.agent.wait_for_connections(3);
     let start = Instant::now();
-    let mut clients = [site.connect(), site.connect()];
-    send(&mut clients[0], GET);
-    let _running = receive(&site.servers);
-    site.pass(&mut clients[1], GET);
+    let _clients = silent.each_ref().map(|_| {
+        let mut client = site.connect();
+        site.pass(&mut client, GET);
+        client
+    });
     // They would expire after 10 s.
     assert!(start.elapsed() < Duration::from_secs(9));
+    site.pass(&mut idle, GET);
 }
 
 #[test]
