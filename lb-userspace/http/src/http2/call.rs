@@ -8,7 +8,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use h2::Reason;
-use http::{HeaderValue, request, response};
+use http::{HeaderMap, HeaderValue, request, response};
+use tokio::time::timeout;
 
 use super::channel::{Channel, Channels};
 use super::received::Received;
@@ -20,6 +21,9 @@ use crate::request::{Attempt, ERROR_BODY_MAX, Outcome, Sender};
 
 /// A call that is sent within this time keeps its timeout.
 const PROMPT_TIME: Duration = Duration::from_millis(1);
+
+/// How long the head of an answer to a read waits for what follows it.
+const STATUS_TIME: Duration = Duration::from_millis(20);
 
 /// A request, as all its attempts send it.
 pub(super) struct Call<'a> {
@@ -112,14 +116,21 @@ impl<'a> Call<'a> {
             }
         };
         request.count_received(size_of_fields(&head.headers));
+        let mut body = Received::new(body);
+        let may_repeat = request.kind == Kind::Read && attempt.may_repeat;
+        let late_status = match may_repeat && grpc::is_call(&head.headers) {
+            true => await_status(&mut body).await,
+            false => None,
+        };
+        let fields = late_status.unwrap_or(&head.headers);
         let summary = Summary::new(head.status, |name| {
-            head.headers.get(name).map(HeaderValue::as_bytes)
+            fields.get(name).map(HeaderValue::as_bytes)
         });
         let target = self.head.uri.path_and_query().map_or("", |it| it.as_str());
         let answer = Answer {
             head,
             status: summary.status,
-            body: Received::new(body),
+            body,
             channel,
         };
         match attempt.judge(&summary, target.as_bytes()) {
@@ -173,5 +184,22 @@ impl<'a> Call<'a> {
             true => Failure::Unprocessed,
             false => Failure::Closed,
         }
+    }
+}
+
+/// Returns the trailers of a call that ends soon, and without a message. gRPC on Go's own server for HTTP/2, as
+/// in etcd with TLS, sends a head before each error.
+async fn await_status(body: &mut Received) -> Option<&HeaderMap> {
+    let next = poll_fn(|context| {
+        body.gather(context);
+        match body.waiting() > 0 || body.ending.is_some() {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        }
+    });
+    let _ = timeout(STATUS_TIME, next).await;
+    match &body.ending {
+        Some(Ok(trailers)) if body.waiting() == 0 => trailers.as_ref(),
+        _ => None,
     }
 }

@@ -478,6 +478,31 @@ fn a_read_takes_another_server_until_its_answer_begins() {
 }
 
 #[test]
+fn only_a_read_is_repeated_if_its_status_follows_an_empty_head() {
+    let (servers, agent) = cluster::<1>(&keys());
+    run(async {
+        let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
+        for (path, expected) in [(READ, "0"), (WRITE, "14 leader changed")] {
+            let response = client.call(path);
+            let mut call = nodes.next().await;
+            let mut head = Response::new(());
+            *head.headers_mut() = headers(&[("content-type", "application/grpc")]);
+            let trailers = headers(&[("grpc-status", "14"), ("grpc-message", "leader changed")]);
+            // `lb` gets both frames at once, however slow this test is.
+            agent.signal(Signal::STOP);
+            let mut stream = call.respond.send_response(head, false).unwrap();
+            stream.send_trailers(trailers).unwrap();
+            sleep(Duration::from_millis(200)).await;
+            agent.signal(Signal::CONT);
+            if path == READ {
+                nodes.next().await.succeed().await;
+            }
+            assert_eq!(status(response).await, expected);
+        }
+    });
+}
+
+#[test]
 fn a_call_that_waits_loses_that_time_and_can_be_cancelled() {
     let (servers, agent) = cluster::<1>(TO_LEADER);
     run(async {
