@@ -163,7 +163,7 @@ impl HeadReader {
 /// Finds out that a client reads no answer, without reading from it.
 struct Watch<'a, F> {
     socket: &'a Socket,
-    /// The result of [`Socket::watch`].
+    /// The result of `watch` on that socket.
     failure: Pin<&'a mut F>,
     state: Watched,
 }
