@@ -215,7 +215,9 @@ mod tests {
             (302, "http://10.0.0.2:8081/kv?a=1", None),
             (307, "http://10.0.0.2:8081/kv/?a=1", None),
             (307, "http://10.0.0.2:8081/kv?a=2", None),
-            (307, "https://10.0.0.2:8081/kv?a=1", None),
+            (307, "https://10.0.0.2:8081/kv?a=1", Some(Refused)),
+            // A server that demands TLS names its port 443.
+            (308, "https://n2/kv?a=1", None),
             (307, "http://10.0.0.9:8081/kv?a=1", None),
             (307, "/kv?a=1", None),
         ] {
