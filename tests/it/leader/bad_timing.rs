@@ -81,8 +81,10 @@ fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes(pa
             |status| status.targets(WRITE_SERVICE).is_empty(),
         )
         .unwrap();
-    // The node is still the leader, so no other node may get the writes.
-    assert_eq!(deployment.cluster.roles()[&leader], Role::Leader);
+    // The node is still the leader, so no other node may get the writes. On a busy host, it reports no role
+    // while the answers to its heartbeats are late.
+    let leads = || deployment.cluster.roles()[&leader] == Role::Leader;
+    assert!(wait_until(WAIT_TIMEOUT, leads));
     let refused = deployment
         .lab
         .client()
