@@ -35,7 +35,7 @@ mod raft;
 mod redis;
 mod redis_password;
 mod redis_without_sentinel;
-mod rest;
+pub mod rest;
 pub mod servers;
 mod sessions;
 mod sql;

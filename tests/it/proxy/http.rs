@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::thread;
+use std::{fs, thread};
 
 use lb_tests::http::Connection;
 use lb_tests::lab::address::{Family, WRITE};
@@ -12,6 +12,7 @@ use lb_tests::privileged;
 use lb_tests::traffic::steady_load::SteadyLoad;
 use lb_tests::wait::wait_until;
 
+use crate::examples::rest::{Client, Tls};
 use crate::fixture::{Site, WAIT_TIMEOUT};
 
 const HTTP: &str = "mode = \"http\"\nreads = \"replicas-first\"";
@@ -88,4 +89,55 @@ fn restarts_fail_no_request_and_close_no_connection() {
         !timers.is_empty() && !timers.iter().any(is_late),
         "{sockets}"
     );
+}
+
+/// Gives the write service a new certificate, and returns how its clients verify that.
+fn add_tls(site: &mut Site) -> Tls {
+    let (own, file) = (
+        rcgen::generate_simple_self_signed(["lb".to_owned()]).unwrap(),
+        site.balancer.configuration(),
+    );
+    let pem = file.with_file_name("port.pem");
+    fs::write(&pem, own.cert.pem() + &own.signing_key.serialize_pem()).unwrap();
+    let keys = format!("{HTTP}\ntls.certificate = {pem:?}");
+    fs::write(file, fs::read_to_string(file).unwrap().replace(HTTP, &keys)).unwrap();
+    site.balancer.reload().unwrap();
+    Tls::new(&pem, "lb").unwrap()
+}
+
+#[test]
+fn restarts_fail_no_write_of_remote_and_local_clients_with_tls() {
+    privileged!();
+    let mut site = Site::builder()
+        .with_descriptor_store()
+        .start_with(|it| it.write_service = HTTP.to_owned());
+    let (tls, stops) = (&add_tls(&mut site), &AtomicBool::new(false));
+    let hosts = [site.client(), site.lab.balancer()].map(|it| (it.clone(), AtomicU64::new(0)));
+    let write_until_the_stop = |answers: &AtomicU64| {
+        let open = || Client::open(WRITE.into(), Some(tls), "", WAIT_TIMEOUT).unwrap();
+        let mut client = open();
+        while !stops.load(Relaxed) && answers.fetch_add(1, Relaxed) < 1_000_000 {
+            assert_eq!(client.put("/whoami", &1.into()).unwrap()["node"], 1);
+            if client.header("connection") == Some("close") {
+                client = open();
+            }
+        }
+    };
+    let goes_on = |(_, answers): &(_, AtomicU64)| {
+        let before = answers.load(Relaxed);
+        wait_until(WAIT_TIMEOUT, || answers.load(Relaxed) > before + 20)
+    };
+    thread::scope(|scope| {
+        for (host, answers) in &hosts {
+            scope.spawn(|| host.enter(|| write_until_the_stop(answers)));
+        }
+        let mut restart = || {
+            site.balancer.terminate().is_ok_and(|it| it.success())
+                && site.balancer.start_process().is_ok()
+        };
+        let has_passed =
+            hosts.iter().all(goes_on) && (0..3).all(|_| restart() && hosts.iter().all(goes_on));
+        stops.store(true, Relaxed);
+        assert!(has_passed);
+    });
 }

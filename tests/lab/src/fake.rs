@@ -343,7 +343,7 @@ fn stream_changes(
 fn starts_with_request(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0; 6];
     stream.peek(&mut first)?;
-    let starts = ["GET /", "HEAD /", "POST /"];
+    let starts = ["GET /", "HEAD /", "POST /", "PUT /"];
     Ok(starts
         .iter()
         .any(|start| first.starts_with(start.as_bytes())))
