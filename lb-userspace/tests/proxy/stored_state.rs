@@ -99,3 +99,21 @@ fn stored_terms_end_if_the_checks_no_longer_read_any() {
     agent.run();
     agent.wait_for_targets(&["n2"]);
 }
+
+#[test]
+fn the_next_agent_reports_a_death_once_but_no_stop() {
+    let (_server, mut agent) = crate::agent::leader_and_agent();
+    let killed = agent.pid();
+    for signal in [Signal::KILL, Signal::TERM] {
+        agent.stop(signal);
+        agent.run();
+    }
+    let events = agent.lb(&["events"]);
+    let lines = Vec::from_iter(events.lines().filter(|line| line.contains(" agent ")));
+    let death = format!("WARN the previous agent (pid {killed}) has died");
+    let expected = ["started", &death, "started", "was stopped", "started"];
+    assert_eq!(lines.len(), expected.len(), "{events}");
+    for (line, words) in lines.iter().zip(expected) {
+        assert!(line.contains(words), "{events}");
+    }
+}

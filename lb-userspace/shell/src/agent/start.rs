@@ -263,6 +263,7 @@ async fn activate(
         .haproxy_socket
         .configure(config.haproxy_socket.path.as_deref());
     tokio::spawn(files.keep_restoring(host_events));
+    main_loop.history.mark_running().await;
     Ok(main_loop)
 }
 

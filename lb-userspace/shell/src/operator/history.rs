@@ -30,8 +30,8 @@ const TEXT_MAX: usize = 1000;
 /// Minimum time between two writes of the file.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long [`History::close`] waits for the last write.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the start and the stop of the agent wait for their write.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The history. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -58,6 +58,9 @@ struct Record {
     /// The newest event is the last one.
     events: VecDeque<Arc<AgentEvent>>,
     pools: BTreeMap<PoolName, LeaderHistory>,
+    /// The process of the agent, from the end of its start until its stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    running_pid: Option<u32>,
 }
 
 /// Leadership of a pool, across restarts of the agent.
@@ -105,8 +108,8 @@ impl LeaderHistory {
 }
 
 impl History {
-    /// Loads the history from `files`, and saves it there after changes. Must be called in a
-    /// tokio runtime.
+    /// Loads the history from `files`, and saves it there after changes. Adds an event if the
+    /// previous agent has died. Must be called in a tokio runtime.
     #[must_use]
     pub fn open(files: StateFiles) -> Self {
         let history = Self::default();
@@ -114,7 +117,24 @@ impl History {
         history.0.file.lock().files = files;
         let latest_id = history.subscribe();
         tokio::spawn(history.clone().save_changes(latest_id));
+        let dead_pid = history.0.record.lock().running_pid.take();
+        if let Some(pid) = dead_pid {
+            let text = format!(
+                "the previous agent (pid {pid}) has died: it was killed, ran out of memory or \
+                 crashed; see the end of its log, for example with `journalctl -u lb`"
+            );
+            history.record(AgentEvent {
+                bad: true,
+                ..AgentEvent::new(EventKind::Agent, text)
+            });
+        }
         history
+    }
+
+    /// Stores that the start has succeeded. If [`Self::close`] does not follow, the next agent
+    /// reports that this agent has died.
+    pub async fn mark_running(&self) {
+        self.save_with_pid(Some(std::process::id())).await;
     }
 
     /// Logs a notice of the engine and adds it to the history.
@@ -228,10 +248,15 @@ impl History {
         self.0.record.lock().pools.retain(|name, _| has_roles(name));
     }
 
-    /// Waits until everything is written to the file, with a timeout.
+    /// Stores that the agent has stopped, and waits until everything is written, with a timeout.
     pub async fn close(&self) {
-        // Ignore a timeout: the process ends anyway.
-        let _ = timeout(CLOSE_TIMEOUT, self.save()).await;
+        self.save_with_pid(None).await;
+    }
+
+    async fn save_with_pid(&self, pid: Option<u32>) {
+        self.0.record.lock().running_pid = pid;
+        // Ignore a timeout: neither the start nor the stop may depend on the history.
+        let _ = timeout(WRITE_TIMEOUT, self.save()).await;
     }
 
     /// Writes the file after each change, until the runtime ends.

@@ -107,6 +107,7 @@ async fn the_first_released_format_is_read() {
     fs::write(directory.path().join("events.json"), saved).unwrap();
     let history = History::open(StateFiles::new(directory.path()));
     let events = all_events(&history);
+    assert_eq!(events.len(), 2, "this format does not show a death");
     assert_eq!((events[0].id, events[0].without_leader_ms), (41, Some(340)));
     assert_eq!((events[1].kind, events[1].bad), (EventKind::Other, true));
     assert_eq!(history.0.record.lock().pools["kv"].changes, 3);
