@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use down::{down_servers, harmless_down_servers};
+use down::{down_servers, harmless_down_servers, lost_majority};
 use lb_common::tables::verdict::Reason;
 use lb_config::{Mode, Route, ServiceName, words};
 pub use peers::lasting;
@@ -39,6 +39,7 @@ const CHECK_RESULTS: &str = "guides/checks.md#check-results";
 const FULL_TABLE: &str = "guides/limits.md#connection-table-full";
 const IDENTITY: &str = "guides/clusters.md#identity";
 const NO_LEADER: &str = "guides/troubleshooting.md#there-is-no-leader";
+const NO_MAJORITY: &str = "guides/troubleshooting.md#the-cluster-has-lost-its-majority";
 const OVERRIDES: &str = "guides/changes.md#overrides";
 const PODS: &str = "guides/kubernetes.md#servers-from-the-kubernetes-api";
 
@@ -133,8 +134,14 @@ impl Status {
                 .filter(|pool| !self.is_behind_down_link(pool))
         };
         concerns.extend(pools().flat_map(|pool| self.turned_away(pool)));
-        concerns.extend(pools().filter_map(|pool| self.leader_problem(pool)));
         // The message about a service without a target may already have the same fix.
+        let mut problems = Vec::from_iter(pools().filter_map(|pool| self.leader_problem(pool)));
+        problems.retain(|problem| {
+            let is_same =
+                |known: &Concern| known.manual == NO_MAJORITY && known.mend == problem.mend;
+            !concerns.iter().any(is_same)
+        });
+        concerns.extend(problems);
         let leaders = self.leader_addresses();
         let mut down = pools()
             .flat_map(|pool| down_servers(pool, &leaders))
@@ -320,7 +327,7 @@ impl Status {
     }
 
     /// Returns a problem with the pool's leader, unless [`Self::services_without_targets`] reports
-    /// it for a service.
+    /// it for a service. Only the caller can tell that for a lost majority.
     fn leader_problem(&self, pool: &PoolStatus) -> Option<Concern> {
         let problem = pool.problem.as_ref()?;
         if pool.leader.is_some() {
@@ -330,6 +337,9 @@ impl Status {
                 sentence_about(pool, problem),
                 "reference/leader-decision.md#the-decision",
             ));
+        }
+        if let Some((reason, fix)) = lost_majority(pool) {
+            return Some(important_concern(format!("{reason}."), fix, NO_MAJORITY));
         }
         let needs_leader = |service: &ServiceStatus| {
             service.route == Route::Leader

@@ -369,6 +369,9 @@ pub struct PoolStatus {
     pub checks: CheckStats,
     /// Why there is no leader, or another problem with the leader decision.
     pub problem: Option<String>,
+    /// If there is no leader because the cluster has lost its majority: the servers that do not answer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_voters: Vec<ServerName>,
     /// What the servers could add to their answers for a safer leader decision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,

@@ -241,6 +241,7 @@ pub fn status() -> Status {
             knowledge: None,
             has_outdated_file: false,
             may_speak_http: false,
+            missing_voters: Vec::new(),
             read_note: None,
             last_leader: None,
             is_blind: false,

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 
 use super::{
     CHECK_RESULTS, Concern, NO_LEADER, important_concern, join_names, leader_advice, names_in_pool,
-    note,
+    note, sentence,
 };
 use crate::{CheckCause, CheckCode, CheckStatus, PoolStatus, ServerState, ServerStatus};
 
@@ -173,6 +173,36 @@ pub(super) fn main_fix(pool: &PoolStatus) -> String {
     )
 }
 
+/// Returns the cause and the fix if the pool has no leader because too few of its servers answer.
+pub(super) fn lost_majority(pool: &PoolStatus) -> Option<(String, String)> {
+    let problem = pool.problem.as_ref();
+    let problem = problem.filter(|_| !pool.missing_voters.is_empty())?;
+    let mut fix = vec![sentence(problem)];
+    for mut failure in failures(pool) {
+        failure
+            .servers
+            .retain(|(server, _)| pool.missing_voters.contains(&server.name));
+        let names = Vec::from_iter(failure.servers.iter().map(|(it, _)| it.name.as_str()));
+        if let Some((_, check)) = failure.servers.first() {
+            let verb = if names.len() == 1 { "is" } else { "are" };
+            let (names, code) = (join_names(&names), &check.code);
+            fix.push(format!("{names} {verb} DOWN: {code}."));
+            fix.push(failure.fix(pool));
+        }
+    }
+    let reason = format!("{} has no leader, and has lost its majority", pool.name);
+    Some((reason, fix.join(" ")))
+}
+
+/// Returns true for a server that is only DOWN because its cluster has lost its majority.
+pub(super) fn only_lacks_majority(pool: &PoolStatus, server: &ServerStatus) -> bool {
+    let is_healthy = |check| reports_no_role(check) && !lacks_credentials(check);
+    !pool.missing_voters.is_empty()
+        && server.state == ServerState::Down
+        && server.refusal.is_none()
+        && server.check.as_ref().is_some_and(is_healthy)
+}
+
 /// Returns a message for each group of servers with the same result of their last check. `leaders` are the
 /// check addresses of the leaders of all pools.
 pub(super) fn down_servers(pool: &PoolStatus, leaders: &BTreeSet<SocketAddr>) -> Vec<Concern> {
@@ -184,6 +214,10 @@ pub(super) fn down_servers(pool: &PoolStatus, leaders: &BTreeSet<SocketAddr>) ->
         failure
             .servers
             .retain(|(server, _)| !server.is_rising && !pool.is_unused_follower(server));
+        // `lost_majority` covers these servers.
+        failure.servers.retain(|(server, _)| {
+            !pool.missing_voters.contains(&server.name) && !only_lacks_majority(pool, server)
+        });
     }
     failures.retain(|failure| !failure.servers.is_empty());
     // `turned_away` reports the servers that cannot be checked.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::down::{lacks_credentials, only_leads_elsewhere};
+use super::down::{lacks_credentials, only_lacks_majority, only_leads_elsewhere};
 use super::join_names;
 use super::turned_away::end_of_writes;
 use crate::{CheckCause, CheckCode, CheckStatus, PoolStatus, ServerState, ServerStatus, Status};
@@ -11,6 +11,7 @@ use crate::{CheckCause, CheckCode, CheckStatus, PoolStatus, ServerState, ServerS
 /// What is wrong with a pool or a server, in the order of the headline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Problem {
+    NoMajority,
     NoLeader,
     PoolUnchecked,
     ServerUnchecked,
@@ -26,6 +27,9 @@ impl Problem {
     fn of_pool(pool: &PoolStatus) -> Option<Self> {
         if pool.is_blind {
             return Some(Self::PoolUnchecked);
+        }
+        if !pool.missing_voters.is_empty() {
+            return Some(Self::NoMajority);
         }
         (pool.has_roles && pool.leader.is_none()).then_some(Self::NoLeader)
     }
@@ -66,6 +70,7 @@ impl Problem {
     /// Says that the pools or servers with these `names` have the problem.
     fn describe(self, names: &[String]) -> String {
         let (singular, plural, rest) = match self {
+            Self::NoMajority => ("has", "have", "no leader and no majority"),
             Self::NoLeader => ("has", "have", "no leader"),
             Self::PoolUnchecked => ("is", "are", "unchecked, so lb cannot see a failover"),
             Self::ServerUnchecked => ("cannot", "cannot", "be checked"),
@@ -97,6 +102,7 @@ impl Status {
         for (pool, server) in self.servers() {
             if let Some(problem) = Problem::of_server(server)
                 && !only_leads_elsewhere(pool, server, &leaders)
+                && !only_lacks_majority(pool, server)
             {
                 let name = match self.pools.len() {
                     1 => server.name.to_string(),

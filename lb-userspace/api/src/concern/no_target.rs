@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use lb_config::{Mode, Route};
 
-use super::down::main_fix;
+use super::down::{lost_majority, main_fix};
 use super::turned_away::{CHECKS_ACCOUNT, UNCHECKED_FIX};
 use super::{
-    CHECK_RESULTS, Concern, IDENTITY, NO_LEADER, OVERRIDES, PODS, join_names, leader_advice,
-    refusal, sentence, urgent_concern,
+    CHECK_RESULTS, Concern, IDENTITY, NO_LEADER, NO_MAJORITY, OVERRIDES, PODS, join_names,
+    leader_advice, refusal, sentence, urgent_concern,
 };
 use crate::{PoolStatus, Role, ServerState, ServerStatus, ServiceState, ServiceStatus, Status};
 
@@ -16,9 +16,9 @@ use crate::{PoolStatus, Role, ServerState, ServerStatus, ServiceState, ServiceSt
 type Cause = (String, String, &'static str);
 
 impl Status {
-    /// Returns a message for each group of services that have no target for the same reason.
+    /// Returns one message for each reason for which services have no target.
     pub(super) fn services_without_targets(&self) -> Vec<Concern> {
-        let mut causes: BTreeMap<_, Vec<ServiceStatus>> = BTreeMap::new();
+        let mut causes: BTreeMap<Cause, Vec<(ServiceStatus, &str)>> = BTreeMap::new();
         for (service, what) in self.configured_services().flat_map(routes_without_target) {
             let pool = self.pool(&service.pool);
             if pool.is_some_and(|pool| self.is_behind_down_link(pool)) {
@@ -26,29 +26,18 @@ impl Status {
             }
             let cause = pool.map(|pool| self.why_no_target(&service, pool));
             let cause = cause.unwrap_or_else(|| unknown_cause(&service));
-            let has_queue = service.queue.is_some() && !service.queues_only_if_full;
-            let services = causes.entry((has_queue, cause, what)).or_default();
-            services.push(service);
+            let routes = causes.entry(cause).or_default();
+            match routes.last_mut() {
+                // The reads of a service follow its writes.
+                Some((last, what)) if last.name == service.name => *what = "requests",
+                _ => routes.push((service, what)),
+            }
         }
-        let concerns = causes
-            .into_iter()
-            .map(|((has_queue, cause, what), services)| {
-                let (reason, fix, section) = cause;
-                let effect = match (has_queue, services.len()) {
-                    (false, 1) => format!("rejects new {what}"),
-                    (false, _) => format!("reject new {what}"),
-                    (true, 1) => format!("has no server, so new {what} wait"),
-                    (true, _) => format!("have no server, so new {what} wait"),
-                };
-                let history = self.history(&services);
-                let services =
-                    join_names(&Vec::from_iter(services.iter().map(|it| it.name.as_str())));
-                urgent_concern(
-                    format!("{services} {effect}: {reason}.{history}"),
-                    fix,
-                    section,
-                )
-            });
+        let concerns = causes.into_iter().map(|((reason, fix, section), routes)| {
+            let effects = describe_effects(&routes);
+            let history = self.history(&Vec::from_iter(routes.into_iter().map(|(it, _)| it)));
+            urgent_concern(format!("{effects}: {reason}.{history}"), fix, section)
+        });
         concerns.collect()
     }
 
@@ -78,6 +67,9 @@ impl Status {
     /// Returns why a service has no target, and how to fix it.
     fn why_no_target(&self, service: &ServiceStatus, pool: &PoolStatus) -> Cause {
         let name = &pool.name;
+        if let Some((reason, fix)) = lost_majority(pool) {
+            return (reason, fix, NO_MAJORITY);
+        }
         if service.route == Route::Leader && pool.writes_stop_in_ms == Some(0) {
             let reason =
                 format!("the checks of {name} have been rejected for check.unchecked_timeout");
@@ -201,6 +193,26 @@ impl Status {
         };
         Some((reason, fix, OVERRIDES))
     }
+}
+
+/// Returns what happens to the new clients of these results of [`routes_without_target`].
+fn describe_effects(routes: &[(ServiceStatus, &str)]) -> String {
+    let mut groups: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    for (service, what) in routes {
+        let has_queue = service.queue.is_some() && !service.queues_only_if_full;
+        let names = groups.entry((has_queue, what)).or_default();
+        names.push(service.name.as_str());
+    }
+    let effects = groups.into_iter().map(|((has_queue, what), names)| {
+        let services = join_names(&names);
+        match (has_queue, names.len()) {
+            (false, 1) => format!("{services} rejects new {what}"),
+            (false, _) => format!("{services} reject new {what}"),
+            (true, 1) => format!("{services} has no server, so new {what} wait"),
+            (true, _) => format!("{services} have no server, so new {what} wait"),
+        }
+    });
+    Vec::from_iter(effects).join("; ")
 }
 
 /// Returns a service once for each of its routes that has no target, with the word for what takes that

@@ -294,6 +294,42 @@ fn a_server_without_a_majority_is_not_reported_as_broken() {
 }
 
 #[test]
+fn a_lost_majority_is_one_message_with_its_effects_and_its_fix() {
+    let no_role = json!({
+        "code": "L7STS", "cause": "no-role", "http_status": 503, "detail": "", "took_ms": 1, "ago_ms": 1,
+    });
+    let servers = json!([
+        server("n1", "DOWN", refused()),
+        server("n2", "DOWN", refused()),
+        server("n3", "DOWN", no_role),
+    ]);
+    let problem = "only 1 of 3 servers answers, which is no majority";
+    let mut status = status(servers, json!({ "problem": problem }));
+    status.pools[0].has_roles = true;
+    status.pools[0].missing_voters = vec!["n1".into(), "n2".into()];
+    status.services.push(ServiceStatus {
+        name: "api".into(),
+        mode: Mode::Http,
+        ..status.services[0].clone()
+    });
+    let cause = "kv has no leader, and has lost its majority. Only 1 of 3 servers answers, which is no \
+                 majority. n1 and n2 are DOWN: L4CON. No process listens at 10.0.0.1:8008 and \
+                 10.0.0.1:8008: start the servers, or check their logs.";
+    let effects = "kv-write rejects new connections; api rejects new requests";
+    assert_eq!(texts(&status), [format!("now: {effects}: {cause}")]);
+    assert_eq!(
+        status.headline().unwrap(),
+        "kv has no leader and no majority; n1 and n2 cannot serve"
+    );
+    status.services.clear();
+    assert_eq!(texts(&status), [format!("soon: {cause}")]);
+    // This is a second cause.
+    let check = status.pools[0].servers[2].check.as_mut().unwrap();
+    check.http_status = Some(403);
+    assert!(texts(&status)[1].contains("expects credentials"));
+}
+
+#[test]
 fn a_full_and_a_nearly_full_table_are_reported() {
     let status = status(json!([]), json!({ "leader": "n1" }));
     let summaries = |percent, refuses| {

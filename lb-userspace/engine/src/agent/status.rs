@@ -371,6 +371,7 @@ impl Agent {
             advice: (*pool.settings.advice).clone(),
             checks: pool.checks.clone(),
             problem: pool.problem(),
+            missing_voters: pool.missing_voters(),
             note: pool.note(),
             read_note: pool.read_note().filter(|_| has_read_service),
             members: self.member_list_status(pool, now),

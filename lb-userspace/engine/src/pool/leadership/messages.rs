@@ -407,7 +407,10 @@ impl Pool {
             leader.and_then(|leader| unreadable_term(leader).or_else(|| self.missing_term(leader))),
         );
         let problems = Vec::from_iter(problems.chain(self.sentinel_problem()));
-        (!problems.is_empty()).then(|| problems.join("; "))
+        match problems.is_empty() {
+            true => self.describe_lost_majority(),
+            false => Some(problems.join("; ")),
+        }
     }
 
     /// Returns true if a server has made its claim after the news that refuses it. A leader that has

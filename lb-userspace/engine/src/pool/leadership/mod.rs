@@ -5,11 +5,12 @@
 //! - `peers`: the exchange with other balancers
 //! - `accept`: `lb accept`
 //! - `leaderless_time`: reports of leader changes
-//! - `messages`, `knowledge`: the verdicts and the record in words, for operators
+//! - `messages`, `majority`, `knowledge`: the verdicts and the record in words, for operators
 
 mod accept;
 mod knowledge;
 mod leaderless_time;
+mod majority;
 mod memory;
 mod messages;
 mod peers;

@@ -14,6 +14,7 @@ mod leaderless_time;
 mod leadership;
 mod lease;
 mod logins;
+mod majority;
 mod open_connections;
 mod owner_rules;
 mod path_check;
