@@ -9,10 +9,13 @@ use serde::{Deserialize, Serialize};
 /// `GET /v1/flows`: entries of the connection table.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Flows {
-    /// One entry for each connection, at most `limit`.
+    /// One entry for each connection, or in HTTP/2 for each of its streams; at most `limit`.
     pub flows: Vec<FlowStatus>,
-    /// Number of connections that match the filter.
+    /// Number of entries that match the filter.
     pub total: u64,
+    /// How many of them are further streams of a connection that is already counted.
+    #[serde(default)]
+    pub further_streams: u64,
     /// True if some of them are not in the list.
     pub truncated: bool,
     /// The clients with the most connections, at most five. With more than 4096 clients, a count
@@ -23,6 +26,11 @@ pub struct Flows {
 impl Flows {
     /// Maximum length of `clients`.
     pub const CLIENTS: usize = 5;
+
+    /// Returns the number of connections that match the filter.
+    pub const fn connections(&self) -> u64 {
+        self.total.saturating_sub(self.further_streams)
+    }
 }
 
 /// Number of connections from one client.
@@ -43,15 +51,15 @@ pub struct FlowStatus {
     pub client: SocketAddr,
     /// VIP and port that the client connected to.
     pub vip: SocketAddr,
-    /// Client address and port that the server sees.
-    pub snat: SocketAddr,
-    /// Address of the server.
-    pub server: SocketAddr,
-    /// Name of the server. If it is no longer configured: its address.
-    pub server_name: ServerName,
+    /// Client address and port that the server sees. `None` without a server.
+    pub snat: Option<SocketAddr>,
+    /// Address of the server. `None`: the connection is in the mode `http`, and has none now.
+    pub server: Option<SocketAddr>,
+    /// Name of the server. If it is no longer configured: its address. `None` without a server.
+    pub server_name: Option<ServerName>,
     /// State in the connection table.
     pub state: String,
-    /// Time since the last packet in either direction.
+    /// Time since the last packet in either direction. In the mode `http`: the age of the request, or the time without one.
     pub idle_ms: u64,
 }
 

@@ -28,4 +28,4 @@ pub use decision::NoServer;
 pub use service::{
     Addresses, Balancer, Choice, Client, Lease, OpenRequest, Record, RequestCounters, Tunnel,
 };
-pub use threads::{HttpProxy, Listener};
+pub use threads::{Flow, FlowState, HttpProxy, Listener};

@@ -276,7 +276,7 @@ impl Connection {
                 .parts
                 .accepted()
                 .map_or(request.client, |(_, source)| source),
-            server: assignment.server,
+            server: Some(assignment.server),
             state: match self.setup {
                 Some(_) => ConnectionState::Opening,
                 None if self.relay.is_closing() => ConnectionState::Closing,

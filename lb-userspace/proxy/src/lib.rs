@@ -16,6 +16,7 @@ mod connection;
 mod descriptors;
 mod event_loop;
 mod handover;
+mod http_flows;
 mod idle;
 mod log;
 mod loopback;
@@ -49,7 +50,7 @@ use lb_config::{Config, Service, wildcard_of};
 use lb_engine::{Agent, Event, KernelTables, Op};
 use lb_host::process::descriptor_store;
 use lb_host::process::open_files::{self, ConnectionBudget};
-use lb_http::{HttpProxy, OpenRequest};
+use lb_http::HttpProxy;
 use lb_kernel::firewall::{Detours, ListenerFilter};
 use lb_kernel::flows::{Connection, ConnectionFilter};
 use lb_kernel::quiet::QuietOrders;
@@ -635,32 +636,23 @@ impl ProxyReader {
             .sum()
     }
 
-    /// Returns the connections that have a server.
+    /// Returns the connections that have a server, and all those of the mode `http`.
     pub fn connections(&self) -> Vec<Connection> {
         let mailboxes = self.0.mailboxes.iter();
         mailboxes
             .filter_map(|it| it.visit(|event_loop| event_loop.list()))
             .flatten()
-            .chain(self.0.http.requests().iter().map(requests::describe))
+            .chain(http_flows::list(&self.0))
             .collect()
     }
 
     /// Resets the open connections that match `filter`, and returns them.
     pub fn reset_matching(&self, filter: &ConnectionFilter) -> Vec<Connection> {
-        let own_filter = filter.clone();
-        let matches =
-            move |it: &OpenRequest| own_filter.matches(it.service, it.target, it.addresses.client);
         let mailboxes = self.0.mailboxes.iter();
         mailboxes
             .filter_map(|it| it.visit(|event_loop| event_loop.reset_matching(filter)))
             .flatten()
-            .chain(
-                self.0
-                    .http
-                    .reset_matching(matches)
-                    .iter()
-                    .map(requests::describe),
-            )
+            .chain(http_flows::reset_matching(&self.0, filter))
             .collect()
     }
 

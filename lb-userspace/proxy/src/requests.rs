@@ -15,8 +15,7 @@ use lb_common::tables::tried::TriedServers;
 use lb_common::tables::verdict::Reason;
 use lb_engine::retry::Refusal;
 use lb_engine::{Agent, ClientFailure, Event};
-use lb_http::{Addresses, Choice, NoServer, OpenRequest, RequestCounters, Tunnel};
-use lb_kernel::flows::{Connection, ConnectionState};
+use lb_http::{Addresses, Choice, NoServer, RequestCounters, Tunnel};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
@@ -294,24 +293,5 @@ impl<P: Place> lb_http::Lease for RequestLease<P> {
         {
             mailbox.resume(connection);
         }
-    }
-}
-
-/// Returns a request for `lb flows`.
-pub(super) fn describe(request: &OpenRequest) -> Connection {
-    let Addresses { client, listen, .. } = request.addresses;
-    Connection {
-        service: request.service,
-        target: request.target,
-        client,
-        vip: listen,
-        snat: request.source.unwrap_or(client),
-        server: request.server,
-        state: match request.source {
-            Some(_) => ConnectionState::Established,
-            None => ConnectionState::Opening,
-        },
-        has_server_fin: false,
-        idle_ms: request.started.elapsed().as_millis() as u64,
     }
 }

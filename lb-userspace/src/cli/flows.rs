@@ -89,18 +89,24 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
     })
 }
 
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
 fn print(flows: &Flows, out: &mut dyn Write) -> io::Result<()> {
+    let connections = count(flows.connections(), "connection");
     let Flows {
         flows,
         total,
+        further_streams,
         truncated,
         clients,
     } = flows;
     Table::new(flows)
         .left("SERVICE", |flow| flow.service.to_string())
         .left("CLIENT", |flow| flow.client.to_string())
-        .left("SNAT", |flow| flow.snat.to_string())
-        .left("SERVER", |flow| flow.server_name.to_string())
+        .left("SNAT", |flow| or_dash(flow.snat))
+        .left("SERVER", |flow| or_dash(flow.server_name.as_ref()))
         .state("STATE", |flow| flow.state.clone())
         .right("IDLE", |flow| duration(flow.idle_ms))
         .print(out)?;
@@ -114,10 +120,14 @@ fn print(flows: &Flows, out: &mut dyn Write) -> io::Result<()> {
             clients.join(", ")
         )?;
     }
-    if *truncated {
-        let shown = flows.len();
-        writeln!(out, "{shown} of {total} connections; --limit shows more")
-    } else {
-        writeln!(out, "{}", count(*total, "connection"))
+    let shown = flows.len();
+    match (truncated, further_streams) {
+        (false, 0) => writeln!(out, "{connections}"),
+        (true, 0) => writeln!(out, "{shown} of {total} connections; --limit shows more"),
+        (false, _) => writeln!(out, "{connections} in {total} rows, one for each stream"),
+        (true, _) => writeln!(
+            out,
+            "{shown} of {total} rows for {connections}; --limit shows more"
+        ),
     }
 }

@@ -47,10 +47,9 @@ fn print(response: &ResetResponse, out: &mut dyn Write) -> io::Result<()> {
             server_name,
             ..
         } = connection;
-        writeln!(
-            out,
-            "{client}: reset, service {service}, server {server_name}"
-        )?;
+        let server = server_name.as_ref().map(|name| format!(", server {name}"));
+        let server = server.unwrap_or_default();
+        writeln!(out, "{client}: reset, service {service}{server}")?;
     }
     Ok(())
 }

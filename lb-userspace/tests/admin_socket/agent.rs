@@ -484,9 +484,9 @@ pub fn flows(filter: &FlowFilter) -> Result<Flows, QueryError> {
         service: "kv-write".into(),
         client: SocketAddr::new([192, 0, 2, 7].into(), port),
         vip: socket_address("10.0.0.100:8080"),
-        snat: SocketAddr::new([10, 0, 0, 5].into(), port),
-        server: socket_address("10.0.0.11:8081"),
-        server_name: "n1".into(),
+        snat: Some(SocketAddr::new([10, 0, 0, 5].into(), port)),
+        server: Some(socket_address("10.0.0.11:8081")),
+        server_name: Some("n1".into()),
         state: "established".into(),
         idle_ms: 1500,
     };
@@ -495,6 +495,7 @@ pub fn flows(filter: &FlowFilter) -> Result<Flows, QueryError> {
         truncated: shown.len() < 250,
         flows: shown,
         total: 250,
+        further_streams: 0,
         clients: vec![ClientFlows {
             client: [192, 0, 2, 7].into(),
             connections: 250,

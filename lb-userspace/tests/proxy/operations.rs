@@ -113,10 +113,13 @@ fn flows_lists_a_connection_and_reset_ends_only_this_one() {
         .iter()
         .find(|flow| flow.client == address)
         .unwrap();
-    assert_eq!((flow.vip, flow.server), (agent.address(), server.address()));
+    assert_eq!(
+        (flow.vip, flow.server),
+        (agent.address(), Some(server.address()))
+    );
     assert_eq!(
         (flow.snat, &*flow.state),
-        (accepted.peer_addr().unwrap(), "established")
+        (Some(accepted.peer_addr().unwrap()), "established")
     );
 
     let output = agent.lb(&["reset", &address.to_string()]);

@@ -302,8 +302,12 @@ fn reads_without_a_server_are_a_problem_of_their_service() {
     assert!(status.contains("\ns (reads) "), "{status}");
     let flows = agent.lb(&["flows", "--service", "s", "--json"]);
     let flows: Flows = serde_json::from_str(&flows).unwrap();
-    let clients = Vec::from_iter(flows.flows.iter().map(|flow| flow.client));
-    assert_eq!(clients, [running.local_addr().unwrap()]);
+    let states = [&running, &waiting].map(|client| {
+        let mut flows = flows.flows.iter();
+        let flow = flows.find(|it| it.client == client.local_addr().unwrap());
+        flow.unwrap().state.as_str()
+    });
+    assert_eq!((states, flows.total), (["established", "waiting"], 2));
     cluster.expect_one_service();
 
     answer(&at_replica, 200);

@@ -78,6 +78,7 @@ pub(crate) async fn serve(session: &Session, socket: &Socket, input: &mut Vec<u8
         if let Some(end) = end.await {
             return end;
         }
+        session.idle_since.set(Instant::now());
     }
 }
 

@@ -97,7 +97,12 @@ pub(crate) async fn serve(session: &Rc<Session>, socket: &Socket, pending: Vec<u
     // A handshake of TLS can end while the agent stops, which then has to wait for the first streams.
     let stopping_since = (session.thread.stage() >= Stage::Holding).then(Instant::now);
     session.activity.set(Activity::Multiplexed(stopping_since));
-    let Ok(Ok(h2)) = Box::pin(timeout(HEAD_TIME, handshake)).await else {
+    let mut handshake = Box::pin(timeout(HEAD_TIME, handshake));
+    let handshake = poll_fn(move |context| match session.order() {
+        Some(Order::Reset) => Poll::Ready(None),
+        _ => handshake.as_mut().poll(context).map(Result::ok),
+    });
+    let Some(Ok(h2)) = handshake.await else {
         return End::Reset;
     };
     let mut connection = Connection {
@@ -242,6 +247,7 @@ impl Streams {
                 Ok(()) => streams.unwritten.update(|it| it.saturating_add(1)),
                 Err(_) => streams.count_cancel(),
             }
+            streams.connection.idle_since.set(Instant::now());
         }));
     }
 

@@ -90,6 +90,8 @@ pub(crate) struct Session {
     order: Cell<Option<Order>>,
     alarm: OnceCell<Arc<Alarm>>,
     pub(crate) activity: Cell<Activity>,
+    /// When the connection has begun, or its last request has ended.
+    pub(crate) idle_since: Cell<Instant>,
     /// Its request, if that has a server.
     pub(crate) open_request: Cell<Option<OpenRequest>>,
     /// True if the queue or `answer_timeout` will end its request with an answer, so `idle_timeout` must not.
@@ -147,12 +149,22 @@ impl Session {
                 order: Cell::new(None),
                 alarm: OnceCell::new(),
                 activity: Cell::new(Activity::Idle),
+                idle_since: Cell::new(Instant::now()),
                 open_request: Cell::new(None),
                 has_deadline: Cell::new(false),
                 login: Cell::new(None),
                 idle: IdleSockets::default(),
             }
         })
+    }
+
+    /// Returns a number that only a connection and its streams have in this thread.
+    pub(crate) fn connection_key(&self) -> usize {
+        self.parent.unwrap_or(self.key)
+    }
+
+    pub(crate) const fn is_stream(&self) -> bool {
+        self.parent.is_some()
     }
 
     pub(crate) fn settings(&self) -> Rc<Settings> {

@@ -98,7 +98,6 @@ impl<'a> Request<'a> {
     pub(super) fn assign(&self, lease: Box<dyn Lease>, repeats: u8) {
         let (service, target, server) = lease.target();
         self.session.open_request.set(Some(OpenRequest {
-            addresses: self.session.addresses.get(),
             service,
             target,
             server,

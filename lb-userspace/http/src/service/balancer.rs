@@ -68,8 +68,6 @@ pub struct Choice<'a> {
 /// A request that has a server.
 #[derive(Clone, Copy, Debug)]
 pub struct OpenRequest {
-    /// The client's connection.
-    pub addresses: Addresses,
     /// The service of the target.
     pub service: ServiceId,
     /// The target.

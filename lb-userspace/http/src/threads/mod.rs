@@ -2,9 +2,11 @@
 
 mod accept;
 mod connection;
+mod flows;
 mod handshake;
 mod proxy;
 mod worker;
 
 pub use accept::Listener;
+pub use flows::{Flow, FlowState};
 pub use proxy::HttpProxy;

@@ -12,9 +12,10 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::Listener;
+use super::flows::{self, Flow};
 use super::worker::{Worker, Workers};
 use crate::request::{Activity, FINISH_TIME, LAST_SILENCE, Order, Session, Stage, Thread};
-use crate::service::{Balancer, Client, OpenRequest, Services, Shared};
+use crate::service::{Balancer, Client, Services, Shared};
 
 /// Controls the threads for the services in the mode `http`.
 pub struct HttpProxy {
@@ -114,24 +115,26 @@ impl HttpProxy {
         results.into_iter().flatten().collect()
     }
 
-    /// Returns the requests that have a server.
-    pub fn requests(&self) -> Vec<OpenRequest> {
-        self.visit(|thread| thread.map_sessions(|session| session.open_request.get()))
+    /// Returns the requests, and the connections without one. The streams of a connection follow each other.
+    pub fn flows(&self) -> Vec<Flow> {
+        self.visit(flows::list)
     }
 
-    /// Ends the requests for which `matches` is true, and returns them. In HTTP/1, that resets their
-    /// connections.
-    pub fn reset_matching(
+    /// Resets each connection with a flow that `matches`. Returns one flow for each connection.
+    pub fn reset_connections(
         &self,
-        matches: impl Fn(&OpenRequest) -> bool + Clone + Send + 'static,
-    ) -> Vec<OpenRequest> {
-        self.visit(move |thread| {
-            thread.map_sessions(|session| {
-                let request = session.open_request.get().filter(&matches)?;
-                session.give(Order::Reset);
-                Some(request)
-            })
-        })
+        matches: impl Fn(&Flow) -> bool + Clone + Send + 'static,
+    ) -> Vec<Flow> {
+        self.visit(move |thread| flows::reset_connections(thread, &matches))
+    }
+
+    /// Ends the requests that have a server and whose flow `matches`, and returns them. In HTTP/1, that resets
+    /// their connections.
+    pub fn reset_requests(
+        &self,
+        matches: impl Fn(&Flow) -> bool + Clone + Send + 'static,
+    ) -> Vec<Flow> {
+        self.visit(move |thread| flows::reset_requests(thread, &matches))
     }
 
     /// Returns the number of connections that end if the VIPs move to a peer.

@@ -21,8 +21,8 @@ use crate::tables::{Family, socket_address};
 /// Selects the connections to list, and their order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionFilter {
-    /// Only connections of this service.
-    pub service: Option<ServiceId>,
+    /// Only connections of these services. The reads of a service can have an ID of their own.
+    pub services: Option<BTreeSet<ServiceId>>,
     /// Only connections to these targets. One server may have several targets.
     pub targets: Option<BTreeSet<TargetId>>,
     /// Only connections of clients in this network.
@@ -38,7 +38,7 @@ pub struct ConnectionFilter {
 impl ConnectionFilter {
     /// Selects all connections.
     pub const ALL: Self = Self {
-        service: None,
+        services: None,
         targets: None,
         source: None,
         source_port: None,
@@ -57,7 +57,9 @@ impl ConnectionFilter {
 
     /// Returns true if the filter selects a connection with these properties.
     pub fn matches(&self, service: ServiceId, target: TargetId, client: SocketAddr) -> bool {
-        self.service.is_none_or(|wanted| wanted == service)
+        self.services
+            .as_ref()
+            .is_none_or(|wanted| wanted.contains(&service))
             && self
                 .targets
                 .as_ref()
@@ -87,13 +89,20 @@ words! {
         Stale = "stale",
         /// Another balancer forwards the connection.
         Replicated = "replicated",
+        /// In the mode `http`: open, without a request.
+        Idle = "idle",
+        /// In the mode `http`: its request waits for a server.
+        Waiting = "waiting",
     }
 }
 
 impl ConnectionState {
     /// Returns true if both ends may still send data.
     pub const fn is_open(self) -> bool {
-        matches!(self, Self::Established | Self::Closing)
+        matches!(
+            self,
+            Self::Established | Self::Closing | Self::Idle | Self::Waiting
+        )
     }
 }
 
@@ -102,7 +111,7 @@ impl ConnectionState {
 pub struct Connection {
     /// The service.
     pub service: ServiceId,
-    /// The target.
+    /// The target, or [`TargetId::NONE`] without a server.
     pub target: TargetId,
     /// The client.
     pub client: SocketAddr,
@@ -110,8 +119,8 @@ pub struct Connection {
     pub vip: SocketAddr,
     /// The source address and port that the server sees.
     pub snat: SocketAddr,
-    /// The server.
-    pub server: SocketAddr,
+    /// The server. Only a connection of the mode `http` can lack one.
+    pub server: Option<SocketAddr>,
     /// The state.
     pub state: ConnectionState,
     /// True if the server has sent its FIN, and a drain ends the connection once it is silent.
@@ -127,6 +136,8 @@ pub struct ConnectionList {
     pub connections: Vec<Connection>,
     /// How many connections match.
     pub total: u64,
+    /// How many of them are further streams of a connection with HTTP/2.
+    pub further_streams: u64,
     /// The clients with the most matching connections.
     pub clients: TopClients,
 }
@@ -142,13 +153,19 @@ pub(super) fn list(table: &FlowMaps, filter: &ConnectionFilter) -> io::Result<Co
 }
 
 impl ConnectionList {
-    /// Adds the matching `connections` of processes on this host.
+    /// Adds the matching `connections` of processes on this host. The streams of a connection must follow
+    /// each other, so that it counts once for its client.
     pub fn add_local(&mut self, connections: Vec<Connection>, filter: &ConnectionFilter) {
+        let mut previous = None;
         for connection in connections {
             let client = connection.client;
             if filter.matches(connection.service, connection.target, client) {
                 self.total += 1;
-                self.clients.add(client.ip());
+                let ends = (client, connection.vip);
+                match previous.replace(ends) == Some(ends) {
+                    true => self.further_streams += 1,
+                    false => self.clients.add(client.ip()),
+                }
                 self.connections.push(connection);
             }
         }
@@ -223,7 +240,10 @@ impl ConnectionList {
             client,
             vip: socket_address(key.destination, key.destination_port),
             snat: socket_address(server_key.source, server_key.source_port),
-            server: socket_address(server_key.destination, server_key.destination_port),
+            server: Some(socket_address(
+                server_key.destination,
+                server_key.destination_port,
+            )),
             state,
             has_server_fin: flow.progress().contains(Progress::SERVER_FIN),
             idle_ms: flow.last_seen.milliseconds_before(clock::now()),
@@ -263,7 +283,7 @@ mod tests {
     /// connections in the sort `order`. A connection with a higher port has been idle for longer.
     fn first_client_ports(order: FlowOrder) -> Vec<u16> {
         let filter = ConnectionFilter {
-            service: None,
+            services: None,
             targets: None,
             source: None,
             source_port: None,

@@ -170,7 +170,7 @@ impl SocketTable {
                     client: socket.local,
                     vip,
                     snat: socket.local,
-                    server: socket.remote,
+                    server: Some(socket.remote),
                     state: match current == Some(connection.generation) {
                         true => socket.state,
                         false => flows::ConnectionState::Stale,

@@ -31,9 +31,9 @@ fn reset_event(client: IpAddr, connections: &[FlowStatus]) -> AgentEvent {
         server_name,
         ..
     } = connection;
-    let text = format!(
-        "an operator reset the connection from {client} to {service}, server {server_name}"
-    );
+    let server = server_name.as_ref().map(|name| format!(", server {name}"));
+    let server = server.unwrap_or_default();
+    let text = format!("an operator reset the connection from {client} to {service}{server}");
     AgentEvent {
         service: Some(service.clone()),
         ..AgentEvent::new(EventKind::Operator, text)

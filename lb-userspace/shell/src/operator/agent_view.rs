@@ -479,6 +479,7 @@ impl AgentView {
             clients: clients.collect(),
             truncated: (flows.len() as u64) < listed.total,
             total: listed.total,
+            further_streams: listed.further_streams,
             flows,
         })
     }
@@ -535,15 +536,17 @@ impl AgentView {
         let config = self.agent.config();
         let mut services = config.services.values();
         let service = services.find(|s| s.listen == connection.vip);
-        let server = service.and_then(|service| find_server(config, service, connection.server));
+        let server_name = connection.server.map(|address| {
+            let server = service.and_then(|service| find_server(config, service, address));
+            server.map_or_else(|| address.to_string().into(), |s| s.name.clone())
+        });
         FlowStatus {
             service: service.map_or_else(|| connection.vip.to_string().into(), |s| s.name.clone()),
             client: connection.client,
             vip: connection.vip,
-            snat: connection.snat,
+            snat: connection.server.map(|_| connection.snat),
             server: connection.server,
-            server_name: server
-                .map_or_else(|| connection.server.to_string().into(), |s| s.name.clone()),
+            server_name,
             state: connection.state.to_string(),
             idle_ms: connection.idle_ms,
         }
@@ -554,30 +557,20 @@ impl AgentView {
             service, server, ..
         } = filter;
         let installed = self.agent.installed();
-        let (service, of_service) = match service {
-            None => (None, None),
+        let services = match service {
+            None => None,
             Some(name) => {
                 let unknown = || QueryError::NotFound(format!("there is no service {name}"));
                 let mut services = self.agent.config().listening_services();
                 let service = services.find(|it| it.name == *name).ok_or_else(unknown)?;
-                let entry = installed
-                    .services
-                    .get(&service.listen)
-                    .ok_or_else(unknown)?;
-                match self.agent.config().reads_of(service) {
-                    None => (Some(entry.id), None),
-                    // Reads have another service ID.
-                    Some(reads) => {
-                        let targets = installed.targets.iter();
-                        let own = targets
-                            .filter(|(_, it)| [service.listen, reads.listen].contains(&it.listen));
-                        (None, Some(BTreeSet::from_iter(own.map(|(&id, _)| id))))
-                    }
-                }
+                let id = |it: &Service| installed.services.get(&it.listen).map(|entry| entry.id);
+                let own = id(service).ok_or_else(unknown)?;
+                let reads = self.agent.config().reads_of(service).and_then(id);
+                Some(BTreeSet::from_iter(reads.into_iter().chain([own])))
             }
         };
         let targets = match server {
-            None => of_service,
+            None => None,
             Some(name) => {
                 let pools = self.agent.config().pools.values();
                 let mut servers = pools.flat_map(|pool| &pool.servers);
@@ -588,13 +581,12 @@ impl AgentView {
                 let of_server = |id: &TargetId| {
                     let names = self.agent.target_names(*id);
                     names.is_some_and(|(_, server)| server == name)
-                        && of_service.as_ref().is_none_or(|ids| ids.contains(id))
                 };
                 Some(ids.filter(of_server).collect())
             }
         };
         Ok(ConnectionFilter {
-            service,
+            services,
             targets,
             source: filter.source,
             source_port: None,

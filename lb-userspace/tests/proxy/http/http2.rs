@@ -1,5 +1,6 @@
 //! HTTP/2 and gRPC. The tests play the client and the servers with h2.
 
+mod operators;
 mod resources;
 
 use std::future::poll_fn;

@@ -2,6 +2,7 @@
 
 mod descriptors;
 mod faults;
+mod flows;
 mod forwarded_for;
 mod http2;
 mod imported;

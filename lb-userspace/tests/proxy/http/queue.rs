@@ -13,7 +13,7 @@ fn a_request_counts_against_the_limit_of_handshakes_until_the_server_accepts() {
     let _queued = servers[0].stop_answering();
     agent.lb(&["resume", "s"]);
     wait_for("the handshake", || {
-        (agent.query::<Flows>("flows").total == 1).then_some(())
+        agent.query::<Flows>("flows").flows.first()?.server
     });
     let queue = agent.query::<Status>("status").services[0].queue.unwrap();
     assert_eq!((queue.waiting, queue.admitted), (1, 0));

@@ -48,8 +48,8 @@ async fn clients(State(state): State<AppState>) -> Result<Json<TopClients>, ApiE
     let query = |reply| Query::Flows(filter, reply);
     let flows = ask(&state.queries, path::response_timeout(path::FLOWS), query).await?;
     let answer = TopClients {
+        total: flows.connections(),
         clients: flows.clients,
-        total: flows.total,
     };
     *last = Some((requested, answer.clone()));
     Ok(Json(answer))
