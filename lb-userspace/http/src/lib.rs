@@ -26,6 +26,7 @@ mod transport;
 
 pub use decision::NoServer;
 pub use service::{
-    Addresses, Balancer, Choice, Client, Lease, OpenRequest, Record, RequestCounters, Tunnel,
+    Addresses, Balancer, Caller, Choice, Client, Lease, OpenRequest, Record, RequestCounters,
+    Tunnel,
 };
 pub use threads::{Flow, FlowState, HttpProxy, Listener};

@@ -12,7 +12,7 @@ use lb_common::tables::log::{EndKind, EndedConnection, LogCounters, LogSampling}
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::Reason;
 use lb_common::wire::addr::{Ipv4, Ipv6, Port};
-use lb_http::Addresses;
+use lb_http::{Addresses, Caller};
 use lb_kernel::tables::mapped_address;
 use parking_lot::Mutex;
 
@@ -39,6 +39,8 @@ pub struct LoggedRequest {
     pub method: String,
     /// The path. The query is never logged, because it can contain secrets.
     pub path: String,
+    /// Its logged headers.
+    pub caller: Caller,
     /// The status that the client got. `None`: its connection has ended before.
     pub status: Option<u16>,
     /// The field `error` of an answer of `lb` itself.
@@ -61,6 +63,7 @@ impl From<lb_http::Record> for LogEntry {
         let request = LoggedRequest {
             method: shorten(record.method.as_str(), METHOD_MAX),
             path: shorten(&record.path, lb_http::Record::PATH_MAX),
+            caller: record.caller,
             status: record.status.map(|status| status.as_u16()),
             error: record.error,
             has_server: record.server.is_some(),

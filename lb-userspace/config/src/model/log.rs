@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use http::HeaderName;
 use lb_common::tables::log::LogSampling;
 use serde::Serialize;
 
@@ -24,9 +25,18 @@ pub struct Log {
     pub facility: Facility,
     /// What comes before each line.
     pub header: LineHeader,
+    /// Further headers of requests to log.
+    #[serde(
+        serialize_with = "print::header_names",
+        skip_serializing_if = "Vec::is_empty"
+    )]
+    pub headers: Vec<HeaderName>,
 }
 
 impl Log {
+    /// Maximum length of `headers`. This limits the lines that wait in memory.
+    pub(crate) const HEADERS_MAX: usize = 8;
+
     /// Returns the settings for the kernel program: the share of connections to log.
     pub const fn log_filter(&self) -> LogSampling {
         let (ended, refused) = match self.connections {

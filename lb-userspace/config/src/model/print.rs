@@ -322,6 +322,13 @@ pub(super) fn log_output<S: Serializer>(output: &LogOutput, out: S) -> Result<S:
     }
 }
 
+pub(super) fn header_names<S: Serializer>(
+    names: &[http::HeaderName],
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    out.collect_seq(names.iter().map(http::HeaderName::as_str))
+}
+
 /// Prints `true` for the default TLS settings.
 pub fn tls<S: Serializer>(tls: &Option<Tls>, out: S) -> Result<S::Ok, S::Error> {
     match tls {

@@ -47,6 +47,7 @@ pub(crate) async fn serve(session: &Session, socket: &Socket, input: &mut Vec<u8
         };
         drop(reader);
         let request = Request::start(session, &head.method, head.target(), head.is_upgrade);
+        request.log_fields(head.fields());
         last_spoken.set(request.started);
         request.is_uploading.set(!head.body.is_complete());
         let mut exchange = pin!(exchange::run(&mut client, &request, head));

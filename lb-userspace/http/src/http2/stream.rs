@@ -66,6 +66,7 @@ pub(super) async fn serve(
         origin.apply(&mut head.headers);
         origin.reserved()
     };
+    request.log_fields(fields_of(&head));
     stream.invite_body(&mut head.headers);
     request.is_uploading.set(!body.is_end_stream());
     let upload = || {
@@ -106,6 +107,19 @@ pub(super) async fn serve(
         None => {}
     }
     Ok(())
+}
+
+/// Returns the name and the value of each field, with `:authority` in place of a missing `Host`.
+fn fields_of(head: &http::request::Parts) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let authority = head.uri.authority().into_iter();
+    // The part before an `@` can be a password.
+    let host = authority
+        .filter(|_| !head.headers.contains_key(HOST))
+        .filter_map(|it| Some(("host", it.as_str().rsplit('@').next()?.as_bytes())));
+    let fields = head.headers.iter();
+    let fields = fields.map(|(name, value)| (name.as_str(), value.as_bytes()));
+    host.chain(fields)
+        .map(|(name, value)| (name.as_bytes(), value))
 }
 
 impl Stream<'_> {

@@ -128,6 +128,16 @@ impl RequestHead {
     pub fn target(&self) -> &[u8] {
         &self.bytes[self.target.clone()]
     }
+
+    /// Returns the name and the value of each field that a server gets.
+    pub(crate) fn fields(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let lines = self.bytes.split(|&byte| byte == b'\n').skip(1);
+        // The empty line has no colon.
+        lines.map_while(|line| {
+            let colon = line.iter().position(|&byte| byte == b':')?;
+            Some((&line[..colon], line[colon + 1..].trim_ascii()))
+        })
+    }
 }
 
 impl<'a> Facts<'a> {

@@ -14,7 +14,7 @@ use tokio::time::{Sleep, sleep};
 use super::{Activity, Session};
 use crate::decision::{Kind, is_certificate_login};
 use crate::message::{Explained, OwnError, target};
-use crate::service::{Lease, OpenRequest, Record, Settings, increment};
+use crate::service::{Caller, Lease, OpenRequest, Record, Settings, increment};
 
 /// A quote would end the field in the text format of the log.
 const UNLOGGED: &AsciiSet = &CONTROLS.add(b'"');
@@ -67,6 +67,7 @@ impl<'a> Request<'a> {
                 method: method.clone(),
                 path: percent_encode(&path[..path.len().min(Record::PATH_MAX)], UNLOGGED)
                     .to_string(),
+                caller: Caller::default(),
                 status: None,
                 error: None,
                 server: None,
@@ -92,6 +93,11 @@ impl<'a> Request<'a> {
             has_waited: Cell::new(false),
             record: RefCell::new(record),
         }
+    }
+
+    /// Stores the logged ones of the `fields` that servers get. Without a log, it does not read them.
+    pub(crate) fn log_fields<'f>(&self, fields: impl Iterator<Item = (&'f [u8], &'f [u8])>) {
+        self.update_record(|it| it.caller = Caller::read(fields, &self.settings.logged_headers));
     }
 
     /// Gives the request a server, for the attempt after so many `repeats`.

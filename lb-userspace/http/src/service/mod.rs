@@ -1,6 +1,7 @@
 //! What all threads share.
 
 mod balancer;
+mod caller;
 mod counters;
 mod descriptors;
 mod memory;
@@ -11,6 +12,7 @@ mod settings;
 use std::sync::Arc;
 
 pub use balancer::{Addresses, Balancer, Choice, Client, Lease, OpenRequest, Tunnel};
+pub use caller::Caller;
 pub use counters::RequestCounters;
 pub(crate) use counters::increment;
 pub(crate) use descriptors::{Descriptor, Descriptors};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 
-use super::Addresses;
+use super::{Addresses, Caller};
 
 /// A request that has ended.
 #[derive(Clone, Debug)]
@@ -17,6 +17,8 @@ pub struct Record {
     /// The path of the target, in percent-encoding as far as it could break a line of the log. The query
     /// can contain secrets.
     pub path: String,
+    /// Its logged headers.
+    pub caller: Caller,
     /// The status that the client got. `None`: its connection has ended before.
     pub status: Option<StatusCode>,
     /// The field `error` of an answer of `lb` itself.

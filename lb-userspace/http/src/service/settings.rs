@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use http::HeaderName;
 use ipnet::IpNet;
 use lb_api::RequestCounts;
 use lb_common::wire::proxy_header::Version;
@@ -42,6 +43,7 @@ pub(crate) struct Settings {
     /// True if a client must have proven a certificate.
     pub(crate) needs_certificate: bool,
     pub(crate) refuses_certificate_login: bool,
+    pub(crate) logged_headers: Vec<HeaderName>,
     pub(crate) state: Arc<State>,
 }
 
@@ -96,6 +98,7 @@ impl Services {
                     .any(|it| it.refuses_certificate_login),
                 state: Arc::clone(states.entry(name.clone()).or_default()),
                 name,
+                logged_headers: config.log.headers.clone(),
                 reads: reads.listen,
                 rules: Rules {
                     retries: service.retries,

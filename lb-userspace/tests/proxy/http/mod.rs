@@ -7,6 +7,7 @@ mod forwarded_for;
 mod http2;
 mod imported;
 mod keepalives;
+mod log;
 mod operations;
 mod queue;
 mod repeats;

@@ -17,6 +17,7 @@ use lb_config::LineFormat;
 use lb_engine::ResetCause;
 use lb_kernel::tables::canonical_socket_address;
 use lb_proxy::LoggedRequest;
+use serde::Serializer as _;
 
 use super::names::ConnectionNames;
 
@@ -42,6 +43,10 @@ enum Value<'a> {
     Date(SystemTime),
     /// The value is not known. The text format has this string instead.
     Unknown(&'static str),
+    /// The value of a header, if the request has it. The text format has `NAME="VALUE"`, or nothing.
+    Header(Option<&'a str>),
+    /// The headers of `log.headers`. The text format has each like [`Value::Header`], and JSON has an object.
+    Headers(&'a LoggedRequest),
     /// `lb` does not have this field. The text format has a 0, and JSON omits it.
     Unsupported,
 }
@@ -273,6 +278,27 @@ pub const REQUEST_FIELDS: &[Field] = &[
         content: "`answered`, `client_closed` before an answer, or the `error` of an answer of `lb` itself",
         ..FIELDS[23]
     },
+    field(
+        "",
+        "request_id",
+        "",
+        "the [header](#headers) `X-Request-Id`",
+        |line| Value::Header(line.request.and_then(|it| it.caller.request_id.as_deref())),
+    ),
+    field(
+        "",
+        "trace_id",
+        "",
+        "the trace ID of a valid `traceparent`",
+        |line| Value::Header(line.request.and_then(|it| it.caller.trace_id.as_deref())),
+    ),
+    field(
+        "",
+        "headers",
+        "",
+        "those of `log.headers` that the request has, by their names in lower case",
+        |line| line.request.map_or(Value::Unknown(""), Value::Headers),
+    ),
 ];
 
 /// Returns the value of the field `end` for a request, and HAProxy's `termination_state`.
@@ -517,6 +543,12 @@ impl LogLine<'_> {
                     write!(out, "{date}")
                 }
                 Value::Unknown(text) => write!(out, "{text}"),
+                Value::Header(None) => Ok(()),
+                Value::Header(Some(value)) => write!(out, " {}=\"{value}\"", field.name),
+                Value::Headers(request) => {
+                    let mut headers = request.caller.headers.iter();
+                    headers.try_for_each(|(name, value)| write!(out, " {name}=\"{value}\""))
+                }
                 Value::Unsupported => write!(out, "0"),
             };
         }
@@ -533,11 +565,19 @@ impl LogLine<'_> {
             separator = b',';
             let _ = write!(out, "\"{}\":", field.name);
             let _ = match value {
-                Value::Text(text) => serde_json::to_writer(&mut *out, text).map_err(Into::into),
+                Value::Text(text) | Value::Header(Some(text)) => {
+                    serde_json::to_writer(&mut *out, text).map_err(Into::into)
+                }
+                Value::Headers(request) => {
+                    let headers = request.caller.headers.iter();
+                    serde_json::Serializer::new(&mut *out)
+                        .collect_map(headers.map(|(name, value)| (name.as_str(), value)))
+                        .map_err(Into::into)
+                }
                 Value::Number(number) => write!(out, "{number}"),
                 Value::Address(address) => write!(out, "\"{address}\""),
                 Value::Date(date) => write!(out, "\"{}\"", humantime::format_rfc3339_millis(date)),
-                Value::Unknown(_) | Value::Unsupported => write!(out, "null"),
+                Value::Unknown(_) | Value::Header(None) | Value::Unsupported => write!(out, "null"),
             };
         }
         out.push(b'}');
@@ -666,6 +706,7 @@ mod tests {
         let request = LoggedRequest {
             method: "PUT".to_owned(),
             path: "/kv/a".to_owned(),
+            caller: Default::default(),
             status: Some(502),
             error: Some("connection_terminated"),
             has_server: true,

@@ -1,6 +1,7 @@
 //! What operators see of a connection with HTTP/2, and what they do with it.
 
 use super::super::flows::{ADMIN, reset_server, wait_for_rows};
+use super::super::log::{TRACE_ID, TRACEPARENT, reload_log};
 use super::*;
 
 #[test]
@@ -35,5 +36,31 @@ fn a_reset_of_a_server_ends_its_streams_and_a_reset_of_the_client_ends_the_conne
         wait_for_rows(&agent, &[], &["idle"]);
         agent.lb(&["reset", "127.0.0.1"]);
         assert!(idle.connection.await.unwrap().unwrap_err().is_io());
+    });
+}
+
+#[test]
+fn the_log_has_the_ids_and_the_named_headers_of_a_call() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    reload_log(&agent, "format = 'json', headers = ['Host', 'X-Tenant']");
+    run(async {
+        let stream = connect(agent.address());
+        let address = stream.local_addr().unwrap();
+        let (client, mut nodes) = (Client::on(stream).await, Nodes::new(&servers));
+        let fields = [
+            ("x-request-id", "order-4711"),
+            ("traceparent", TRACEPARENT),
+            ("x-tenant", "a\"b"),
+        ];
+        let response = client.call_with(WRITE, &fields);
+        nodes.next().await.succeed().await;
+        assert_eq!(status(response).await, "0");
+        let line = agent.log_line(address);
+        assert_eq!(
+            [&line["request_id"], &line["trace_id"]],
+            ["order-4711", TRACE_ID]
+        );
+        let headers = serde_json::json!({ "host": "kv", "x-tenant": "a%22b" });
+        assert_eq!(line["headers"], headers);
     });
 }
