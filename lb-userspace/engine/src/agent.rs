@@ -31,7 +31,7 @@ mod reload;
 mod removed_policies;
 mod removed_services;
 pub mod replication;
-mod requests;
+pub(crate) mod requests;
 mod rotation;
 mod service_spec;
 mod services;

@@ -603,6 +603,8 @@ pub struct RoleReport {
     pub lag: Option<u64>,
     /// Its position in the replication log, if it reports one.
     pub position: Option<u64>,
+    /// The position for `fresh_reads`: that of `role.position`, or else the header `X-Raft-Last-Applied`.
+    pub applied: Option<u64>,
     /// The tests of the pool's services that it passes, if it is a replica.
     pub passed_tests: Vec<Arc<ReplicaTest>>,
 }

@@ -55,6 +55,7 @@ pub use agent::first_server::{FirstChoice, PeerChoices};
 pub use agent::local_clients::ResetProgress;
 pub use agent::outlook::Reach;
 pub use agent::replication::{Refusal, TargetDescription};
+pub use agent::requests::KnownLeader;
 pub use agent::status::Summary;
 pub use balancer::Balancer;
 pub use event::{

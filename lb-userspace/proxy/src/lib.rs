@@ -491,7 +491,12 @@ impl Proxy {
 
     /// Must be called after each plan and tick of `agent`, for the requests of the mode `http`.
     pub fn update_requests(&self, agent: &Agent) {
-        if self.shared.http.is_started() && self.shared.lender.update(agent) {
+        if !self.shared.http.is_started() {
+            return;
+        }
+        // A read that has waited for a check must find the leader that this check has shown.
+        let has_other_leader = self.shared.http.update_leaders(agent);
+        if self.shared.lender.update(agent) || has_other_leader {
             self.shared.http.review();
         }
     }

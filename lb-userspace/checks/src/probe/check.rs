@@ -159,6 +159,13 @@ pub struct Findings {
 }
 
 impl Findings {
+    pub fn new(settings: &Arc<CheckSettings>) -> Self {
+        Self {
+            settings: Some(Arc::clone(settings)),
+            ..Self::default()
+        }
+    }
+
     /// Stores the identity in an answer, and whether it meets `last_resort`.
     pub fn read(&mut self, peer: &Peer, answer: &ParsedResponse<'_>) {
         let Some(settings) = &self.settings else {
@@ -260,11 +267,7 @@ impl Check {
 
     /// Returns the findings at the start of a check.
     pub fn no_findings(&self) -> Findings {
-        Findings {
-            settings: Some(Arc::clone(&self.settings)),
-
-            ..Findings::default()
-        }
+        Findings::new(&self.settings)
     }
 
     /// Checks the server, after it has been recognized.

@@ -124,6 +124,35 @@ async fn check_path_and_role(
     })
 }
 
+/// Sends the one request of a check that shows whether the server has the `expected` role. Returns false if
+/// the server fails it. A follower passes if nothing can show more than that it does not lead.
+pub async fn ask_for_role(
+    peer: &Peer,
+    (check, expected): (&RoleCheck, Role),
+    session: &mut impl Client,
+    found: &mut Findings,
+) -> Result<bool, RequestError> {
+    let result = match &check.source {
+        RoleSource::Paths { leader, replica } => {
+            let page = match replica.as_ref().filter(|_| expected == Role::Replica) {
+                Some(replica) => (replica, Role::Replica),
+                None => (leader, Role::Leader),
+            };
+            find_first_role(peer, session, check, &[page], found).await?
+        }
+        RoleSource::Answer {
+            page: Some(page),
+            leader,
+            replica,
+        } => {
+            let conditions = (leader, replica.as_ref());
+            find_role_by_answer(peer, session, check, page, conditions, found).await?
+        }
+        RoleSource::Answer { page: None, .. } | RoleSource::Services { .. } => return Ok(false),
+    };
+    Ok(result.0.passed() || !check.finds_replicas())
+}
+
 fn check_page(
     peer: &Peer,
     path: &str,
@@ -205,11 +234,15 @@ async fn find_first_role(
         let reported_role = if has_role { page_role } else { Role::Unknown };
         found.read(peer, &answer_content);
         let lacks_path = page_role == Role::Replica && answer.status.is_client_error();
+        let report =
+            role_report::parse(peer, check, reported_role, &answer.headers, &answer_content);
+        let earlier = found.role.as_ref().filter(|_| lacks_path);
         found.role = Some(RoleReport {
             may_follow: lacks_path
                 || !has_role && !check.finds_replicas()
                 || has_role && only_selects_readers,
-            ..role_report::parse(peer, check, reported_role, &answer.headers, &answer_content)
+            applied: report.applied.or(earlier.and_then(|it| it.applied)),
+            ..report
         });
         let status_text = describe_status(peer, path, &answer);
         if has_role {

@@ -14,6 +14,7 @@
 //! - `sentinel`: the primary that Redis Sentinels report.
 //! - `discover`: the member list of a cluster.
 //! - `sessions`: which sessions of a server are idle, during a drain.
+//! - `questions`: the position of a server, for fresh reads. They have a thread of their own.
 //! - `recognition`: a check without secrets, before a discovered server gets the login.
 //!
 //! The engine gets the results as events, and decides what they mean.
@@ -41,6 +42,7 @@ pub mod interpret;
 mod limits;
 mod member_hosts;
 mod peer;
+pub mod questions;
 mod quote;
 mod recognition;
 mod reports;
@@ -127,6 +129,14 @@ struct ProbeSettings {
 }
 
 impl ProbeSettings {
+    fn new(pool: &Pool, server: &Server, of_pool: &Arc<CheckSettings>) -> Self {
+        Self {
+            of_pool: Arc::clone(of_pool),
+            of_server: server.check,
+            access: ServerAccess::new(pool, server),
+        }
+    }
+
     /// Returns true if the checks of `server` would have these settings.
     fn matches(&self, pool: &Pool, server: &Server) -> bool {
         let CheckSettings {
@@ -171,15 +181,7 @@ impl Probes {
     /// # Errors
     /// The thread or its epoll instance cannot be created.
     pub fn start(config: &Config, events: &mpsc::Sender<Event>) -> io::Result<Self> {
-        let runtime = runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        let handle = runtime.handle().clone();
-        let (end, ended) = oneshot::channel::<()>();
-        thread::Builder::new()
-            .name("probes".to_owned())
-            // Ends when the sender is dropped.
-            .spawn(move || runtime.block_on(async { drop(ended.await) }))?;
+        let (handle, end) = start_thread("probes")?;
         let reports = Arc::default();
         let limits = ConnectionLimits::new(ConnectionBudget::get().servers);
         let mut probes = Self {
@@ -248,11 +250,7 @@ impl Probes {
             let name = server_key(pool, server);
             let peer = credentials.to_server(pool, server, self.ports);
             let agent = credentials.to_agent(server, self.ports);
-            let settings = ProbeSettings {
-                of_pool: Arc::clone(check_settings),
-                of_server: server.check,
-                access: ServerAccess::new(pool, server),
-            };
+            let settings = ProbeSettings::new(pool, server, check_settings);
             let effective = pool.check.for_server(server.check);
             let intervals = Intervals::of(&effective);
             let offset = index as f64 / count;
@@ -395,6 +393,19 @@ impl Probes {
         let key = (pool.clone(), server.clone());
         self.running.get(&key).map(Box::as_ref)
     }
+}
+
+/// Starts a thread for tasks. It ends when the sender is dropped.
+fn start_thread(name: &str) -> io::Result<(Handle, oneshot::Sender<()>)> {
+    let runtime = runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let handle = runtime.handle().clone();
+    let (end, ended) = oneshot::channel::<()>();
+    thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(move || runtime.block_on(async { drop(ended.await) }))?;
+    Ok((handle, end))
 }
 
 fn servers(config: &Config) -> impl Iterator<Item = (&Pool, &Server)> {

@@ -39,6 +39,8 @@ pub fn parse(
     let term_text = read_number(&check.term, "term", "x-raft-term");
     let term_text = term_text.filter(|text| !text.trim().is_empty());
     let term = term_text.as_deref().and_then(term::parse);
+    let position = (check.position.as_ref())
+        .and_then(|extractor| term::parse(&extractor.extract_number(answer)?));
     RoleReport {
         role,
         term,
@@ -63,8 +65,12 @@ pub fn parse(
         leader: read_field(&check.leader_node, "leader", "x-raft-leader"),
         node_id: read_field(&check.node, "id", "x-raft-node"),
         lag: read_number(&check.lag, "lag", "x-raft-lag").and_then(|text| parse_lag(&text)),
-        position: (check.position.as_ref())
-            .and_then(|extractor| term::parse(&extractor.extract_number(answer)?)),
+        position,
+        // No field is guessed, because the numbers of Raft libraries can be ahead of the data.
+        applied: match check.position {
+            Some(_) => position,
+            None => header("x-raft-last-applied").and_then(|text| term::parse(&text)),
+        },
         passed_tests: (check.replica_tests.iter())
             .filter(|test| match &***test {
                 ReplicaTest::Condition(test) => role == Role::Replica && test.matches(answer),

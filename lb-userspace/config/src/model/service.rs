@@ -55,6 +55,11 @@ pub struct Service {
     pub mode: Mode,
     /// In the mode `http`: the route of reads. `None`: that of `route`.
     pub reads: Option<Route>,
+    /// In the mode `http`: a read only goes to a server that has the position of the leader.
+    pub fresh_reads: bool,
+    /// How long such a read waits for a follower that is behind. It is set exactly with `fresh_reads`.
+    #[serde(serialize_with = "print::duration")]
+    pub catch_up_time: Option<Duration>,
     /// In the mode `http`: paths whose requests are reads, whatever their method.
     pub read_paths: Vec<String>,
     /// In the mode `http`: paths whose requests are writes, whatever their method.

@@ -9,7 +9,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use super::pool::ParsedPool;
-use super::service_tls;
+use super::{fresh_reads, service_tls};
 use crate::model::{ForwardedFor, Mode, PortTls, Route, ServerTls};
 use crate::parser::fields::{Fields, type_name};
 use crate::parser::value;
@@ -21,6 +21,8 @@ const ANSWER_TIMEOUT_RANGE: RangeInclusive<Duration> =
 #[derive(Default)]
 pub(super) struct HttpKeys {
     pub(super) reads: Option<Spanned<Route>>,
+    /// `None` without `fresh_reads`.
+    pub(super) catch_up_time: Option<Duration>,
     pub(super) read_paths: Vec<String>,
     pub(super) write_paths: Vec<String>,
     pub(super) forwarded_for: ForwardedFor,
@@ -31,10 +33,17 @@ pub(super) struct HttpKeys {
     pub(super) server_tls: Option<Arc<ServerTls>>,
 }
 
-pub(super) fn read(fields: &mut Fields<'_>, mode: Mode, pool: Option<&ParsedPool>) -> HttpKeys {
+pub(super) fn read(
+    fields: &mut Fields<'_>,
+    mode: Mode,
+    route: Option<&Spanned<Route>>,
+    pool: Option<&ParsedPool>,
+) -> HttpKeys {
     if mode != Mode::Http {
         let keys = [
             "reads",
+            "fresh_reads",
+            "catch_up_time",
             "read_paths",
             "write_paths",
             "forwarded_for",
@@ -53,12 +62,13 @@ pub(super) fn read(fields: &mut Fields<'_>, mode: Mode, pool: Option<&ParsedPool
     if let Some(pool) = pool {
         report_other_protocol(fields, pool);
     }
-    let reads = fields.read_spanned("reads", |value| match value.as_str() {
+    let mut reads = fields.read_spanned("reads", |value| match value.as_str() {
         Some("followers") => {
             Err("unknown value \"followers\"; write \"replicas-first\"".to_owned())
         }
         _ => value::word(value),
     });
+    let catch_up_time = fresh_reads::read(fields, route, &mut reads, pool);
     let read_paths = fields.read_list("read_paths", parse_path);
     let write_paths = fields.read_list("write_paths", parse_path);
     for path in read_paths.iter().filter(|path| write_paths.contains(path)) {
@@ -71,6 +81,7 @@ pub(super) fn read(fields: &mut Fields<'_>, mode: Mode, pool: Option<&ParsedPool
     let (forwarded_for, forwarded_for_except) = read_forwarded_for(fields);
     HttpKeys {
         reads,
+        catch_up_time,
         read_paths: read_paths.into_iter().map(Spanned::into_inner).collect(),
         write_paths: write_paths.into_iter().map(Spanned::into_inner).collect(),
         forwarded_for,

@@ -7,6 +7,7 @@ mod credentials;
 mod cross_checks;
 mod discover;
 mod file;
+mod fresh_reads;
 mod http;
 mod kubernetes;
 mod listen;

@@ -30,6 +30,8 @@ pub(super) struct ParsedPool {
     pub(super) has_system: bool,
     /// True if the file has a `role.max_lag` that does not merely raise the limit of its system.
     pub(super) has_own_max_lag: bool,
+    /// True if `role.position` is a default of its system.
+    pub(super) has_position_of_system: bool,
     /// The position of each server's address in the file, in the order of `pool.servers`.
     pub(super) address_spans: Vec<Range<usize>>,
 }
@@ -82,10 +84,10 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
     };
     // `parser::systems` has expanded this key.
     let system = fields.value("system").map(Spanned::span);
-    let max_lag = fields.peek("role");
-    let max_lag = max_lag.and_then(|role| role.get_ref().get("max_lag"));
+    let span_in_role = |key| Some(fields.peek("role")?.get_ref().get(key)?.span());
     // The keys of a system have the position of its name.
-    let has_own_max_lag = max_lag.is_some_and(|max_lag| Some(max_lag.span()) != system);
+    let has_own_max_lag = span_in_role("max_lag").is_some_and(|span| Some(span) != system);
+    let has_position_of_system = system.is_some() && span_in_role("position") == system;
     let has_unchecked_timeout = fields
         .peek("check")
         .is_some_and(|check| check.get_ref().get("unchecked_timeout").is_some());
@@ -157,6 +159,7 @@ pub(super) fn read(name: PoolName, mut fields: Fields<'_>) -> ParsedPool {
         role_key,
         has_system: system.is_some(),
         has_own_max_lag,
+        has_position_of_system,
         address_spans,
     }
 }

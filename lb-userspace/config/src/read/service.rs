@@ -83,7 +83,7 @@ pub(super) fn read(
     let mode = fields.read("mode", value::word).unwrap_or_default();
     let (algorithm, affinity) = read_algorithm(&mut fields, mode);
     let failback = read_failback(&mut fields, algorithm);
-    let http = http::read(&mut fields, mode, parsed_pool);
+    let http = http::read(&mut fields, mode, route.as_ref(), parsed_pool);
     let local_clients = fields.read("local_clients", value::word);
     let proxy_fallback = fields.read("proxy_fallback", value::boolean);
     let proxies_other_family = obeys_firewall && mode == Mode::Nat && proxy_fallback != Some(false);
@@ -144,6 +144,8 @@ pub(super) fn read(
             failback,
             mode: if is_proxied { Mode::Proxy } else { mode },
             reads,
+            fresh_reads: http.catch_up_time.is_some(),
+            catch_up_time: http.catch_up_time,
             read_paths: http.read_paths.clone(),
             write_paths: http.write_paths.clone(),
             forwarded_for: http.forwarded_for,

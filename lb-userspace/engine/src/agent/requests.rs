@@ -1,18 +1,42 @@
 //! What the requests of the mode `http` need to know about their servers, beside the tables.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use lb_api::ServerState;
 use lb_common::tables::target::TargetId;
-use lb_config::Evidence;
+use lb_config::{Evidence, PoolName};
 
 use crate::agent::Agent;
 use crate::agent::drain_policy::ResetCause;
 use crate::durations::ELECTION_TIME;
+use crate::event::Identity;
 use crate::pool::Pool;
 use crate::pool::member::Member;
 
+/// The leader of a pool as the checks have seen it, also while it is drained or its services are paused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KnownLeader {
+    /// Its address in the pool.
+    pub address: SocketAddr,
+    /// Its term, if it reports one.
+    pub term: Option<u64>,
+    /// The identity in its last answer.
+    pub identity: Identity,
+}
+
 impl Agent {
+    /// Returns the server whose position a fresh read must reach, or `None` if the pool has no leader.
+    #[must_use]
+    pub fn known_leader(&self, pool: &PoolName) -> Option<KnownLeader> {
+        let (leader, term) = self.pools.get(pool)?.leader()?;
+        Some(KnownLeader {
+            address: leader.server.address,
+            term,
+            identity: leader.answer.as_ref()?.identity.clone(),
+        })
+    }
+
     fn member_of(&self, id: TargetId) -> Option<(&Pool, &Member)> {
         let target = self.installed.targets.get(&id)?;
         let (service, pool) = self.service_of_target(target)?;

@@ -113,6 +113,8 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         min_idle_timeout: Service::MIN_IDLE_TIMEOUT,
         accept_proxy: Vec::new(),
         reads: None,
+        fresh_reads: false,
+        catch_up_time: None,
         read_paths: Vec::new(),
         write_paths: Vec::new(),
         forwarded_for: lb_config::ForwardedFor::Off,

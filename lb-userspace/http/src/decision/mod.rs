@@ -1,6 +1,7 @@
 //! The decisions about a request, without IO.
 
 mod classify;
+pub(crate) mod fresh;
 pub(crate) mod repeat;
 mod reuse;
 pub(crate) mod search;

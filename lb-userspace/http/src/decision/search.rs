@@ -9,12 +9,16 @@ use std::time::{Duration, Instant};
 use lb_common::tables::verdict::Reason;
 use lb_engine::retry::Refusal;
 
+use super::fresh::Doubt;
 use super::repeat::{self, History, Step};
 use super::{Failure, Kind};
 use crate::message::OwnError;
 
 /// A server that has given no answer is tried again after this time, even without a check.
 const RECONNECT_TIME: Duration = Duration::from_secs(1);
+
+/// Time before a fresh read asks a server again whose answer was of no use.
+const QUESTION_PAUSE: Duration = Duration::from_millis(10);
 
 /// The settings of a service that the search needs.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +67,11 @@ pub(crate) enum Next<L> {
     AwaitCheck(Instant),
     /// Wait in the queue. If that yields no server, call [`Search::after_queue`].
     Queue(Targets, Reason),
+    /// For a fresh read: the same with [`Targets::Route`], but call [`Search::start_over`] as soon as there is a
+    /// leader. That leader may be drained or paused.
+    AwaitLeader(Reason),
+    /// Wait until then, and call [`Search::start_over`].
+    Pause(Instant),
     /// Give the client the last answer of a server, or else this error.
     GiveUp(OwnError),
 }
@@ -92,6 +101,10 @@ pub(crate) struct Search {
     has_answer: bool,
     /// The last failure, and the end of `queue_timeout` after the first one.
     failed: Option<(Failure, Instant)>,
+    /// The followers that only get a fresh read if no other server is available.
+    avoided: Vec<SocketAddr>,
+    /// The end of `queue_timeout` after the first [`Doubt`].
+    doubts_end: Option<Instant>,
 }
 
 impl Search {
@@ -108,7 +121,16 @@ impl Search {
             was_closed: false,
             has_answer: false,
             failed: None,
+            avoided: Vec::new(),
+            doubts_end: None,
         }
+    }
+
+    /// Makes a follower the last choice. Returns false if it already was.
+    pub(crate) fn avoid(&mut self, follower: SocketAddr) -> bool {
+        let is_new = !self.avoided.contains(&follower);
+        self.avoided.extend(is_new.then_some(follower));
+        is_new
     }
 
     /// Returns how often the request was sent again.
@@ -203,6 +225,43 @@ impl Search {
         Ok(())
     }
 
+    /// Returns the step after a fresh read could not be sent to `server`.
+    pub(crate) fn after_doubt<S: Servers>(
+        &mut self,
+        servers: &S,
+        (doubt, server): (Doubt, SocketAddr),
+        now: Instant,
+    ) -> Next<S::Lease> {
+        // Even without a queue, a read has the time to go from a follower to the leader.
+        let time = self.rules.queue_timeout.max(RECONNECT_TIME);
+        let end = *self.doubts_end.get_or_insert(now + time);
+        let pause = Next::Pause(now + QUESTION_PAUSE);
+        match doubt {
+            Doubt::NoLeader | Doubt::Unconfirmed | Doubt::NewerTerm if now >= end => {
+                Next::GiveUp(OwnError::NO_SERVER)
+            }
+            _ if now >= end => Next::GiveUp(OwnError::NOT_FRESH),
+            Doubt::NoLeader => match servers.select(Targets::Route, &[]) {
+                Err(NoServer::Refused(it)) if it.can_wait => Next::AwaitLeader(it.reason),
+                Err(_) => Next::GiveUp(OwnError::NO_SERVER),
+                // The tables are ahead of what the requests know.
+                Ok(_) => pause,
+            },
+            Doubt::Unconfirmed | Doubt::NoLeaderPosition => pause,
+            // If the leader outlives the check, the follower is only a candidate that is cut off.
+            Doubt::NewerTerm => {
+                self.avoid(server);
+                Next::AwaitCheck(now + RECONNECT_TIME)
+            }
+            Doubt::Behind => match servers.select(Targets::Route, &self.tried) {
+                Ok(lease) => Next::Send(lease),
+                Err(_) => pause,
+            },
+            Doubt::Unfit if self.avoid(server) => self.next(servers, now),
+            Doubt::Unfit => pause,
+        }
+    }
+
     /// Returns a server to which the request could move from the `present` one.
     pub(crate) fn select_other<S: Servers>(
         &self,
@@ -214,6 +273,19 @@ impl Search {
     }
 
     fn select<S: Servers>(&self, servers: &S, tried: &[SocketAddr]) -> Result<S::Lease, NoServer> {
+        if !self.avoided.is_empty()
+            && let Ok(lease) = self.select_except(servers, &[tried, &self.avoided].concat())
+        {
+            return Ok(lease);
+        }
+        self.select_except(servers, tried)
+    }
+
+    fn select_except<S: Servers>(
+        &self,
+        servers: &S,
+        tried: &[SocketAddr],
+    ) -> Result<S::Lease, NoServer> {
         match (servers.select(self.targets, tried), self.targets) {
             (Err(NoServer::Unknown), Targets::Reads) => servers.select(Targets::Route, tried),
             (Err(NoServer::AllTried), Targets::Reads) if self.rules.reads_fall_back => servers
@@ -223,7 +295,7 @@ impl Search {
         }
     }
 
-    fn start_over<S: Servers>(&mut self, servers: &S, now: Instant) -> Next<S::Lease> {
+    pub(crate) fn start_over<S: Servers>(&mut self, servers: &S, now: Instant) -> Next<S::Lease> {
         self.tried.clear();
         self.select(servers, &[])
             .map_or_else(|cause| self.queue(cause, now), Next::Send)

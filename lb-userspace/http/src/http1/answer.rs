@@ -6,7 +6,7 @@ use super::client::Client;
 use super::pass;
 use crate::decision::{Failure, Reuse};
 use crate::message::{AnswerHead, Invalid};
-use crate::request::{ERROR_BODY_MAX, Request};
+use crate::request::{ERROR_BODY_MAX, Request, Session};
 use crate::transport::ServerSocket;
 
 /// The most that the framing of a chunk adds to its data.
@@ -119,16 +119,22 @@ impl Answer {
         let Some(server) = self.server.take().filter(|_| is_uploaded) else {
             return;
         };
-        let (session, thread) = (request.session, &request.session.thread);
-        let is_needed = session.login.get().is_some() || !thread.shared.descriptors.are_scarce();
-        match server.reuse() {
-            _ if has_surplus || self.head.closes_server || !is_needed => {
-                return server.prepare_close();
-            }
-            Reuse::Never => return server.prepare_close(),
-            Reuse::SameClient => session.idle.put(server),
-            Reuse::AnyClient => thread.idle.put(server),
+        match has_surplus || self.head.closes_server {
+            true => server.prepare_close(),
+            false => keep_idle(server, request.session),
         }
-        thread.start_sweep();
     }
+}
+
+/// Keeps a connection that is between two requests for those that it may carry next, or else closes it.
+pub(super) fn keep_idle(server: Box<ServerSocket>, session: &Session) {
+    let thread = &session.thread;
+    let is_needed = session.login.get().is_some() || !thread.shared.descriptors.are_scarce();
+    match server.reuse() {
+        _ if !is_needed => return server.prepare_close(),
+        Reuse::Never => return server.prepare_close(),
+        Reuse::SameClient => session.idle.put(server),
+        Reuse::AnyClient => thread.idle.put(server),
+    }
+    thread.start_sweep();
 }

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 use http::StatusCode;
 use lb_config::Alpn;
 
-use super::answer::{Answer, Cut};
+use super::answer::{Answer, Cut, keep_idle};
 use super::client::Client;
 use super::upload::Upload;
 use super::{consume, is_worth_parsing, tunnel};
@@ -97,6 +97,17 @@ impl Sender for Exchange<'_, '_> {
         };
         if !attempt.begin(server.source, handshake) {
             return Failure::Unsent.into();
+        }
+        if attempt.needs_proof()
+            && let Err(outcome) = Box::pin(attempt.prove()).await
+        {
+            if let Outcome::Doubted(_) = outcome {
+                if self.is_private() {
+                    server.restrict(Reuse::SameClient);
+                }
+                keep_idle(server, session);
+            }
+            return outcome;
         }
         self.upload.restart();
         let (mut input, mut timer) = (Vec::new(), None);

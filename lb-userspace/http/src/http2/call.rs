@@ -79,6 +79,11 @@ impl<'a> Call<'a> {
         if !attempt.begin(channel.source, handshake) {
             return Failure::Unsent.into();
         }
+        if attempt.needs_proof()
+            && let Err(outcome) = Box::pin(attempt.prove()).await
+        {
+            return outcome;
+        }
         let Some(head) = self.to_head(request.started.elapsed()) else {
             return Outcome::Ended(OwnError::EXPIRED);
         };

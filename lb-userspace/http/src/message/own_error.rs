@@ -62,6 +62,11 @@ impl OwnError {
         "destination_unavailable",
         "no server is available",
     );
+    pub(crate) const NOT_FRESH: Self = Self::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "destination_unavailable",
+        "no available server has shown that it has applied all writes; see lb status",
+    );
     pub(crate) const FULL: Self = Self::new(
         StatusCode::SERVICE_UNAVAILABLE,
         "connection_limit_reached",

@@ -13,6 +13,8 @@ use lb_engine::retry::CONNECT_TIMEOUT;
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::Request;
+use super::fresh::FreshRead;
+use crate::decision::fresh::Doubt;
 use crate::decision::{Failure, Kind, repeat};
 use crate::message::{OwnError, Summary};
 use crate::service::{Addresses, increment};
@@ -36,6 +38,7 @@ pub(crate) struct Attempt<'a> {
     pub(crate) peer: Peer,
     pub(crate) may_repeat: bool,
     pub(crate) needs_new_connection: bool,
+    pub(super) fresh: Option<&'a FreshRead>,
     /// Selects the server for the next attempt. Returns false if no other one is available now.
     pub(super) select_other: &'a dyn Fn() -> bool,
 }
@@ -45,6 +48,8 @@ pub(crate) enum Outcome<A> {
     Answered(A),
     /// With the complete answer, if there is one.
     Failed(Failure, Option<Box<A>>),
+    /// A fresh read was not sent, because the server may lack a write.
+    Doubted(Doubt),
     /// No other server would help.
     Ended(OwnError),
 }
@@ -146,6 +151,19 @@ impl Attempt<'_> {
         is_current == Some(true)
     }
 
+    pub(crate) const fn needs_proof(&self) -> bool {
+        self.fresh.is_some()
+    }
+
+    /// Must be awaited after [`Self::begin`] if [`Self::needs_proof`]. The request must then be sent on that
+    /// same connection, because another one could lead to a server that has restarted with less data.
+    pub(crate) async fn prove<A>(&self) -> Result<(), Outcome<A>> {
+        match self.fresh {
+            Some(fresh) => self.request.wait_for_positions(fresh.prove(self)).await,
+            None => Ok(()),
+        }
+    }
+
     /// Must be polled while the head of the answer is awaited. It is ready if that wait must end. `timer`
     /// begins as `None`.
     pub(crate) fn poll_patience(
@@ -183,7 +201,7 @@ impl Attempt<'_> {
         }
     }
 
-    fn has_lost_server(&self) -> bool {
+    pub(super) fn has_lost_server(&self) -> bool {
         self.request
             .with_lease(|lease| lease.is_down() || lease.time_after_reset().is_some())
             == Some(true)

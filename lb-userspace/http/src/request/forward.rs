@@ -5,17 +5,23 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lb_common::tables::target::TargetId;
-use tokio::time::timeout_at;
+use lb_engine::ClientFailure;
+use tokio::time::{sleep, sleep_until, timeout_at};
 
+use super::fresh::FreshRead;
 use super::{Attempt, Outcome, Request};
+use crate::decision::fresh::Doubt;
 use crate::decision::search::{Failed, Next, Search, Servers, Targets};
 use crate::decision::{Failure, NoServer};
 use crate::message::OwnError;
 use crate::service::{Choice, Lease, increment};
 use crate::transport::Peer;
+
+/// A fresh read stays this long in the queue of a new leader, which takes it unless it is drained or paused.
+const ADMISSION_TIME: Duration = Duration::from_millis(100);
 
 /// A request in one version of HTTP.
 pub(crate) trait Sender {
@@ -51,6 +57,8 @@ async fn make_attempts<S: Sender>(
     (!request.is_denied).ok_or(OwnError::CERTIFICATE_LOGIN)?;
     let state = &request.settings.state;
     let mut search = Search::new(request.kind, request.settings.rules);
+    let fresh = FreshRead::start(request, &mut search);
+    let fresh = fresh.as_deref();
     let mut next = search.next(request, request.started);
     let (mut last_target, mut last_answer) = (TargetId::NONE, None::<Box<S::Answer>>);
     // A repeat only counts for the service once it has a server.
@@ -58,10 +66,12 @@ async fn make_attempts<S: Sender>(
     loop {
         let lease = match next {
             Next::Send(lease) => lease,
-            waiting => match Box::pin(wait(request, &mut search, waiting, last_target)).await {
-                Ok(lease) => lease,
-                Err(error) => return last_answer.map(|it| *it).ok_or(error),
-            },
+            waiting => {
+                match Box::pin(wait(request, &mut search, waiting, last_target, fresh)).await {
+                    Ok(lease) => lease,
+                    Err(error) => return last_answer.map(|it| *it).ok_or(error),
+                }
+            }
         };
         if is_repeat {
             increment(&state.counters.repeats);
@@ -81,11 +91,19 @@ async fn make_attempts<S: Sender>(
             peer: Peer::new(server, request.settings.tls.servers.as_deref()),
             may_repeat: search.may_repeat(),
             needs_new_connection: search.needs_new_connection(),
+            fresh,
             select_other: &select_other,
         };
         let (failure, answer) = match sender.send(&attempt).await {
             Outcome::Answered(answer) => return Ok(answer),
             Outcome::Ended(error) => return Err(error),
+            Outcome::Doubted(doubt) => {
+                request.leave_doubted_server(doubt);
+                last_target = target;
+                is_repeat = false;
+                next = search.after_doubt(request, (doubt, server), Instant::now());
+                continue;
+            }
             Outcome::Failed(Failure::Closed | Failure::Lost | Failure::TimedOut, _)
                 if !request.may_be_applied() && sender.is_repeatable() =>
             {
@@ -128,6 +146,7 @@ async fn wait(
     search: &mut Search,
     mut next: Next<Box<dyn Lease>>,
     last_target: TargetId,
+    fresh: Option<&FreshRead>,
 ) -> Result<Box<dyn Lease>, OwnError> {
     let balancer = &request.session.thread.shared.balancer;
     loop {
@@ -139,6 +158,29 @@ async fn wait(
                     .wait(timeout_at(end.into(), balancer.await_check(last_target)))
                     .await;
                 search.after_check(request, Instant::now())
+            }
+            Next::Pause(end) => {
+                request.wait(sleep_until(end.into())).await;
+                search.start_over(request, Instant::now())
+            }
+            Next::AwaitLeader(reason) => {
+                let addresses = request.session.addresses.get();
+                let queue = balancer.wait(&addresses, addresses.listen, reason);
+                let elected = async {
+                    poll_fn(|_| fresh.map_or(Poll::Pending, FreshRead::poll_leader)).await;
+                    sleep(ADMISSION_TIME).await;
+                };
+                let first = async {
+                    tokio::select! {
+                        result = queue => Some(result),
+                        () = elected => None,
+                    }
+                };
+                match request.wait(first).await {
+                    Some(Ok(lease)) => Next::Send(lease),
+                    Some(Err(reason)) => search.after_queue(request, reason),
+                    None => search.start_over(request, Instant::now()),
+                }
             }
             Next::Queue(targets, reason) => {
                 let (addresses, targets) =
@@ -156,6 +198,21 @@ async fn wait(
 }
 
 impl Request<'_> {
+    /// Gives up the place at a server that has not got a fresh read, and starts the check that can explain it.
+    fn leave_doubted_server(&self, doubt: Doubt) {
+        let own = self.take_lease();
+        self.count_as_unsent();
+        let suspect = match doubt {
+            Doubt::NewerTerm => own,
+            Doubt::Unconfirmed => {
+                drop(own);
+                self.select(Targets::Route, &[]).ok()
+            }
+            Doubt::NoLeader | Doubt::NoLeaderPosition | Doubt::Behind | Doubt::Unfit => None,
+        };
+        suspect.inspect(|lease| lease.report(ClientFailure::TurnedAway));
+    }
+
     /// Returns the address under which the tables have these targets.
     fn address_of(&self, targets: Targets) -> SocketAddr {
         match targets {

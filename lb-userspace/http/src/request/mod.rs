@@ -2,6 +2,7 @@
 
 mod attempt;
 mod forward;
+mod fresh;
 mod idleness;
 mod session;
 mod state;

@@ -166,6 +166,11 @@ impl<'a> Request<'a> {
         if !self.has_waited.replace(true) {
             increment(&self.settings.state.counters.waits);
         }
+        self.wait_for_positions(waiting).await
+    }
+
+    /// Measures a wait that is usual for a fresh read, and so does not count as one.
+    pub(super) async fn wait_for_positions<T>(&self, waiting: impl Future<Output = T>) -> T {
         let start = Instant::now();
         let result = waiting.await;
         self.update_record(|record| record.waited += start.elapsed());

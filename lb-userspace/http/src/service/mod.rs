@@ -2,6 +2,7 @@
 
 mod balancer;
 mod caller;
+mod cluster;
 mod counters;
 mod descriptors;
 mod memory;
@@ -13,6 +14,7 @@ use std::sync::Arc;
 
 pub use balancer::{Addresses, Balancer, Choice, Client, Lease, OpenRequest, Tunnel};
 pub use caller::Caller;
+pub(crate) use cluster::{Cluster, Leader};
 pub use counters::RequestCounters;
 pub(crate) use counters::increment;
 pub(crate) use descriptors::{Descriptor, Descriptors};

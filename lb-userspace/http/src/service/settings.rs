@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use http::HeaderName;
 use ipnet::IpNet;
 use lb_api::RequestCounts;
+use lb_checks::probe::questions::Questions;
 use lb_common::wire::proxy_header::Version;
 use lb_config::{Config, ForwardedFor, Mode, Pool, Route, Service, ServiceName};
 use lb_tls::ServiceTls;
 use parking_lot::Mutex;
 
-use super::RequestCounters;
 use super::room::Room;
+use super::{Cluster, RequestCounters};
 use crate::decision::Paths;
 use crate::decision::repeat::Budget;
 use crate::decision::search::Rules;
@@ -30,6 +31,8 @@ pub(crate) struct Settings {
     /// The address under which the tables have the targets for reads.
     pub(crate) reads: SocketAddr,
     pub(crate) rules: Rules,
+    /// `None` without `fresh_reads`.
+    pub(crate) cluster: Option<Arc<Cluster>>,
     pub(crate) paths: Paths,
     forwarded_for: ForwardedFor,
     forwarded_for_except: Vec<IpNet>,
@@ -74,7 +77,12 @@ pub(crate) struct State {
 }
 
 impl Services {
-    pub(crate) fn new(config: &Config, tls: &lb_tls::Services, previous: &Self) -> Self {
+    pub(crate) fn new(
+        config: &Config,
+        tls: &lb_tls::Services,
+        questions: &Questions,
+        previous: &Self,
+    ) -> Self {
         let mut states = previous.states();
         let services = config
             .listening_services()
@@ -89,7 +97,17 @@ impl Services {
             let tls = tls.get(&name).cloned().unwrap_or_default();
             let is_complete = tls.port.is_some() == service.tls.is_some()
                 && tls.servers.is_some() == service.server_tls.is_some();
+            let cluster = service.fresh_reads.then(|| {
+                let kept = previous
+                    .get(service.listen)
+                    .and_then(|it| it.cluster.clone());
+                let kept = kept.filter(|it| it.pool == pool.name);
+                let cluster = kept.unwrap_or_else(|| Arc::new(Cluster::new(pool.name.clone())));
+                cluster.configure(service, pool, questions);
+                cluster
+            });
             let settings = Settings {
+                cluster,
                 tls: is_complete.then_some(tls)?,
                 needs_certificate: service.tls.iter().any(|it| it.client_ca_file.is_some()),
                 refuses_certificate_login: service

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_api::RequestCounts;
+use lb_checks::probe::questions::Questions;
 use lb_config::{Config, Mode, ServiceName};
+use lb_engine::Agent;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -22,6 +24,7 @@ pub struct HttpProxy {
     shared: Arc<Shared>,
     workers: Arc<Workers>,
     services: Mutex<Arc<Services>>,
+    questions: Mutex<Questions>,
 }
 
 impl HttpProxy {
@@ -31,6 +34,7 @@ impl HttpProxy {
             shared: Arc::new(Shared::new(Box::new(balancer))),
             workers: Arc::default(),
             services: Mutex::default(),
+            questions: Mutex::default(),
         }
     }
 
@@ -42,7 +46,7 @@ impl HttpProxy {
         if !self.is_started() && config.services.values().any(|it| it.mode == Mode::Http) {
             self.workers.start(threads, &self.shared)?;
         }
-        Ok(())
+        self.questions.lock().prepare(config)
     }
 
     /// Returns true if a configuration has had a service in this mode.
@@ -54,11 +58,25 @@ impl HttpProxy {
     /// their last answer.
     pub fn configure(&self, config: &Config, tls: &lb_tls::Services) {
         self.shared.limit_memory(config.limits.http_memory);
+        let mut questions = self.questions.lock();
+        questions.configure(config);
         let mut services = self.services.lock();
-        *services = Arc::new(Services::new(config, tls, &services));
+        *services = Arc::new(Services::new(config, tls, &questions, &services));
         for worker in self.workers.all() {
             worker.configure(Arc::clone(&services));
         }
+    }
+
+    /// Gives the fresh reads the leaders of `agent`. If that returns true, the caller must call [`Self::review`].
+    #[must_use]
+    pub fn update_leaders(&self, agent: &Agent) -> bool {
+        let mut has_news = false;
+        for (_, settings) in self.services.lock().iter() {
+            if let Some(cluster) = &settings.cluster {
+                has_news |= cluster.set_leader(agent.known_leader(&cluster.pool));
+            }
+        }
+        has_news
     }
 
     /// Accepts from exactly these listeners.

@@ -86,6 +86,36 @@ async fn find_role(
     Ok(followers::classify(check, result, found))
 }
 
+/// Like [`ask_for_role`](super::http_check::ask_for_role) of an HTTP check.
+///
+/// # Errors
+/// See [`run`].
+pub async fn ask_for_role(
+    peer: &Peer,
+    (check, expected): (&RoleCheck, Role),
+    channel: &mut Channel,
+    found: &mut Findings,
+) -> Result<bool, CheckResult> {
+    let RoleSource::Services {
+        leader, replica, ..
+    } = &check.source
+    else {
+        return Ok(false);
+    };
+    let (service, role) = match replica.as_ref().filter(|_| expected == Role::Replica) {
+        Some(replica) => (replica, Role::Replica),
+        None => (leader, Role::Leader),
+    };
+    let answer = health::check(peer, channel, &service.service).await?;
+    let role = match answer.status {
+        Status::Serving => role,
+        Status::NotServing => Role::Unknown,
+        Status::Other(_) => return Ok(false),
+    };
+    found.role = Some(read_report(peer, check, role, &answer, found));
+    Ok(role != Role::Unknown || replica.is_none())
+}
+
 /// Reads the identity, the term and the other optional values from the metadata of an answer.
 fn read_report(
     peer: &Peer,

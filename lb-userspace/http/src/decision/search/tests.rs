@@ -176,6 +176,7 @@ fn play(
                 cluster.check();
                 search.after_check(cluster, now)
             }
+            Next::AwaitLeader(_) | Next::Pause(_) => unreachable!("only for fresh reads"),
             Next::Queue(targets, reason) => {
                 now += CHECK_TIME;
                 cluster.check();
