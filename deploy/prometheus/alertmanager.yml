@@ -11,7 +11,7 @@ inhibit_rules:
 
   # A service without a server rejects all clients.
   - source_matchers: [alertname = LbNoTarget]
-    target_matchers: [alertname = LbMostRefused]
+    target_matchers: [alertname =~ "LbMostRefused|LbRequestsFail"]
     equal: [instance, service]
   - source_matchers: [alertname = LbNoTarget]
     target_matchers: [alertname = LbConnectionsRefused, reason = no_target]

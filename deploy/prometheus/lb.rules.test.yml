@@ -32,6 +32,10 @@ tests:
       - { series: 'lb_service_connections_total{instance="a", service="w"}', values: '0+10x180' }
       # Clients that are rejected by rules or limits cause no alert.
       - { series: 'lb_service_refused_total{instance="a", service="w", reason="denied"}', values: '0+100x180' }
+      # Nor do a few failed requests.
+      - { series: 'lb_service_failing{instance="a", service="w"}', values: '0x180' }
+      - { series: 'lb_service_usual_failure{instance="a", service="w", failure="500"}', values: '1x180' }
+      - { series: 'lb_target_failing{instance="a", service="w", server="n1"}', values: '0x180' }
       - { series: 'lb_peer_up{instance="a", peer="10.0.0.9"}', values: '1x180' }
       - { series: 'lb_peer_connections_replicated{instance="a", peer="10.0.0.9"}', values: '1000x180' }
       - { series: 'lb_peer_connections_missing{instance="a", peer="10.0.0.9", reason="they are not replicated yet"}', values: '2x180' }
@@ -58,6 +62,35 @@ tests:
       - { eval_time: 29m, alertname: LbTableNearlyFull }
       - { eval_time: 29m, alertname: LbConnectionsRefused }
       - { eval_time: 29m, alertname: LbMostRefused }
+      - { eval_time: 29m, alertname: LbRequestsFail }
+      - { eval_time: 29m, alertname: LbRequestsFailAtServer }
+
+  - name: failing requests cause an alert at the first scrape, which ends by itself
+    interval: 10s
+    input_series:
+      - { series: 'lb_service_failing{instance="a", service="w"}', values: '0 0 1 1 0' }
+      - { series: 'lb_service_usual_failure{instance="a", service="w", failure="502 connection_terminated"}', values: '_ _ 1 1 1' }
+      - { series: 'lb_target_failing{instance="a", service="w", server="n1"}', values: '0 0 1 1 0' }
+      - { series: 'lb_target_usual_failure{instance="a", service="w", server="n1", failure="no answer"}', values: '_ _ 1 1 1' }
+      - { series: 'lb_target_usual_failure{instance="a", service="w", server="n2", failure="500"}', values: '1x4' }
+    alert_rule_test:
+      - { eval_time: 10s, alertname: LbRequestsFail }
+      - eval_time: 20s
+        alertname: LbRequestsFail
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a, service: w }
+            exp_annotations:
+              summary: "a: requests of w fail, mostly with 502 connection_terminated"
+              description: "`lb status` shows how many fail, and at which server. What to do: docs/guides/troubleshooting.md."
+      - eval_time: 20s
+        alertname: LbRequestsFailAtServer
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, service: w, server: n1 }
+            exp_annotations:
+              summary: "a: requests of w fail at n1, mostly with no answer"
+              description: "The server keeps its requests while its checks pass. See its log, and `lb explain n1`."
+      - { eval_time: 40s, alertname: LbRequestsFail }
+      - { eval_time: 40s, alertname: LbRequestsFailAtServer }
 
   - name: one agent is gone, another one is unhealthy, and a third one restarts often
     interval: 10s

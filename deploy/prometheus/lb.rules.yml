@@ -108,6 +108,22 @@ groups:
           summary: "{{ $labels.instance }}: service {{ $labels.service }} rejects more connections than it accepts"
           description: "The alert LbConnectionsRefused, the query `rate(lb_service_refused_total[1m]) > 0` and `lb stats` show the reasons. What to do: docs/guides/troubleshooting.md and docs/reference/verdicts.md."
 
+      # The agent decides these two, and ignores the seconds around an election. The usual failure is no
+      # label, because each change of it would be a new alert.
+      - alert: LbRequestsFail # over a tenth of the requests of a service fail
+        expr: lb_service_failing == 1
+        labels: { severity: critical }
+        annotations:
+          summary: '{{ $labels.instance }}: requests of {{ $labels.service }} fail{{ range printf "lb_service_usual_failure{instance=%q,service=%q}" $labels.instance $labels.service | query }}, mostly with {{ .Labels.failure }}{{ end }}'
+          description: "`lb status` shows how many fail, and at which server. What to do: docs/guides/troubleshooting.md."
+
+      - alert: LbRequestsFailAtServer # over a tenth of the requests fail at one server, even if repeats hide that
+        expr: lb_target_failing == 1
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.instance }}: requests of {{ $labels.service }} fail at {{ $labels.server }}{{ range printf "lb_target_usual_failure{instance=%q,service=%q,server=%q}" $labels.instance $labels.service $labels.server | query }}, mostly with {{ .Labels.failure }}{{ end }}'
+          description: "The server keeps its requests while its checks pass. See its log, and `lb explain {{ $labels.server }}`."
+
       # The value is the number of servers of the pool that are UP.
       - alert: LbServerDown # a server is DOWN
         expr: (lb_server_status{state="DOWN"} == 1) * on (instance, pool) group_left () sum by (instance, pool) (lb_server_status{state="UP"})

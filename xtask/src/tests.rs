@@ -211,6 +211,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "pool",
             "layers",
             "agent",
+            "traffic",
             "coordination",
             "balancer",
         ],

@@ -2,6 +2,7 @@
 //! of the agent and the kernel's counters.
 
 mod down;
+mod failures;
 mod headline;
 mod no_target;
 mod peers;
@@ -126,6 +127,7 @@ impl Status {
         );
         concerns.extend(self.services_without_targets());
         concerns.extend(self.services.iter().filter_map(silent_targets));
+        concerns.extend(self.services.iter().flat_map(failures::failing_requests));
         concerns.extend(self.paused_services());
         concerns.extend(new_rejections(verdicts, earlier));
         let pools = || {

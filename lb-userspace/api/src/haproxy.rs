@@ -4,6 +4,7 @@
 
 mod admin;
 mod commands;
+mod times;
 mod typed;
 
 use std::collections::{BTreeMap, HashMap};
@@ -14,8 +15,8 @@ pub use commands::interpret_haproxy_command;
 use lb_config::{Mode, PoolName, Route, ServerName, ServiceName};
 
 use super::{
-    PoolStatus, RequestCounts, Role, ServerState, ServerStatus, ServiceStats, ServiceStatus, Stats,
-    Status, TargetStats, printable,
+    LastMinute, PoolStatus, RequestCounts, Role, ServerState, ServerStatus, ServiceStats,
+    ServiceStatus, Stats, Status, TargetStats, printable,
 };
 
 /// Columns in HAProxy's order, with their content in `lb`. Empty: not available in `lb`.
@@ -165,9 +166,19 @@ pub const COLUMNS: [(&str, &str); 80] = [
         "qtime",
         "for a backend: average waiting time of the connections that waited, in milliseconds",
     ),
-    ("ctime", ""),
-    ("rtime", ""),
-    ("ttime", ""),
+    (
+        "ctime",
+        "in the mode `http`: the part of `ttime` for opening connections to servers",
+    ),
+    (
+        "rtime",
+        "in the mode `http`: the rest of the time at a server",
+    ),
+    (
+        "ttime",
+        "in the mode `http`: average time to the head of an answer in the last minute, in \
+         milliseconds; for a backend, with waits and repeats",
+    ),
     ("agent_status", ""),
     ("agent_code", ""),
     ("agent_duration", ""),
@@ -432,6 +443,11 @@ impl ServiceRows<'_> {
             cells.push(("last_chk", messages.join("; ")));
         }
         cells.push(("last_agt", server.agent.clone().unwrap_or_default()));
+        if self.reads_requests() {
+            cells.push(("qtime", "0".to_owned()));
+            let own = Vec::from_iter(self.minutes().filter_map(|it| it.server(&server.name)));
+            cells.extend(times::cells(&own, &own));
+        }
         cells.push(("addr", server.address.to_string()));
         cells.push(("mode", self.mode().to_owned()));
         cells
@@ -498,6 +514,11 @@ impl ServiceRows<'_> {
         ];
         self.add_requests(&mut cells, requests, None);
         cells.push(("qtime", queue.average_ms.to_string()));
+        if self.reads_requests() {
+            let servers = self.minutes().flat_map(|it| &it.servers).map(|it| &it.all);
+            let services = Vec::from_iter(self.minutes().map(|it| &it.all));
+            cells.extend(times::cells(&Vec::from_iter(servers), &services));
+        }
         cells.push(("mode", self.mode().to_owned()));
         cells.push(("algo", self.service.algorithm.to_string()));
         cells
@@ -506,6 +527,10 @@ impl ServiceRows<'_> {
     fn services(&self) -> impl Iterator<Item = &ServiceStatus> {
         let others = self.others.iter().map(|other| other.0);
         [self.service].into_iter().chain(others)
+    }
+
+    fn minutes(&self) -> impl Iterator<Item = &LastMinute> {
+        self.services().filter_map(|it| it.last_minute.as_ref())
     }
 
     fn reads_requests(&self) -> bool {

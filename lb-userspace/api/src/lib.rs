@@ -16,6 +16,7 @@ mod fate;
 mod flows;
 mod haproxy;
 mod knowledge;
+mod last_minute;
 pub mod path;
 mod peer;
 mod rate;
@@ -47,6 +48,7 @@ pub use flows::{
 };
 pub use haproxy::{COLUMNS, HaproxyAction, interpret_haproxy_command, show_stat};
 pub use knowledge::{ForgetRequest, Knowledge, StoredReport};
+pub use last_minute::{LastMinute, RequestSummary, ServerRequests, Times};
 pub use lb_config::AdminState;
 use lb_config::{Algorithm, Hook, Mode, PoolName, Route, ServerName, ServiceName, words};
 pub use peer::{
@@ -251,6 +253,9 @@ pub struct ServiceStatus {
     /// In the mode `http`: its requests. The first listener of a wildcard has those of all listeners.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<RequestCounts>,
+    /// Its requests of the last minute, at the same listener. `None`: it has had none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_minute: Option<LastMinute>,
     /// In the mode `http`: the requests that are open at the servers of `route`, including upgraded ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub open_writes: Option<u64>,

@@ -227,6 +227,17 @@ pub enum Notice {
         /// How many connections have waited, and for how long.
         wait: Wait,
     },
+    /// Many requests of a service or of one of its servers fail, or no longer do.
+    Requests {
+        /// The service.
+        service: ServiceName,
+        /// Its pool.
+        pool: PoolName,
+        /// The server, or `None` for the answers that the clients get.
+        server: Option<ServerName>,
+        /// How many fail, and how. `None` if the warning has ended.
+        failures: Option<String>,
+    },
     /// The BPF maps have no space for a service or a server.
     TablesFull {
         /// The service.
@@ -263,6 +274,7 @@ impl Notice {
             Self::Replication { is_connected, .. } => !*is_connected,
             Self::Path { is_broken, .. } => *is_broken,
             Self::Problem { problem, .. } => problem.is_some(),
+            Self::Requests { failures, .. } => failures.is_some(),
             Self::Service { state, .. } => matches!(state, ServiceState::NoTarget),
             Self::TablesFull { .. } | Self::Cluster { .. } => true,
             Self::WaitEnded { wait, .. } => wait.rejected > 0 || wait.unanswered > 0,
@@ -457,6 +469,19 @@ impl fmt::Display for Notice {
                     write!(out, ", {abandoned} gave up")?;
                 }
                 Ok(())
+            }
+            Self::Requests {
+                service,
+                pool,
+                server,
+                failures,
+            } => {
+                let place = server.as_ref().map(|it| format!(" at {pool}/{it}"));
+                let place = place.unwrap_or_default();
+                match failures {
+                    Some(failures) => write!(out, "service {service} fails{place}: {failures}"),
+                    None => write!(out, "service {service} no longer fails{place}"),
+                }
             }
             Self::TablesFull {
                 service,

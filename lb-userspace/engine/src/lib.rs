@@ -20,6 +20,7 @@
 //! - `layers`: the file, the discovered servers and the commands, which make up the configuration
 //! - `agent`: the tables for one configuration; also drains, reloads, DNS lookups and the status
 //! - `action`: output, for example a plan or a log message
+//! - `traffic`: the times of requests, and which services and servers fail too many
 //! - `coordination`: the agreement with the other balancers
 //! - `balancer`: connects all of these, and changes the configuration
 
@@ -42,6 +43,7 @@ pub mod sessions;
 pub mod tables;
 #[cfg(test)]
 mod tests;
+pub mod traffic;
 mod verdict;
 
 use std::time::Duration;

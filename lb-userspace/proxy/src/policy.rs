@@ -31,6 +31,7 @@ use lb_common::wire::frame::Segment;
 use lb_config::Mode;
 use lb_engine::KernelTables;
 use lb_engine::retry::Refusal;
+use lb_engine::traffic::Tally;
 use lb_http::Addresses;
 use lb_kernel::clock;
 use lb_kernel::counters::{Counts, at_index};
@@ -418,6 +419,19 @@ impl Policy {
         self.tables()
             .for_each_counters(|id, part| *sums.entry(id).or_default() += part.requests.read());
         sums.retain(|_, counts| counts.total > 0);
+        sums
+    }
+
+    /// Returns the times and failures of each target that has had a request.
+    pub fn request_tallies(&self) -> HashMap<TargetId, Tally> {
+        // Reading all histograms takes too long for the lock, which new connections need.
+        let (states, threads) = self.tables().share_counters();
+        let states = states.iter().map(|(id, it)| (id, &it.counters));
+        let mut sums = HashMap::<_, Tally>::new();
+        for (&id, part) in states.chain(threads.iter().map(|(id, it)| (id, &it.counters))) {
+            part.requests.add_to(sums.entry(id).or_default());
+        }
+        sums.retain(|_, tally| !tally.is_empty());
         sums
     }
 

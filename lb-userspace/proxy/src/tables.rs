@@ -95,6 +95,8 @@ pub(super) struct ThreadCounts {
     pub(super) counters: Counters,
 }
 
+type ByTarget<T> = Vec<(TargetId, Arc<T>)>;
+
 /// A client address at a service.
 type ClientKey = (IpAddr, ServiceId);
 
@@ -199,6 +201,15 @@ impl MemoryTables {
             add(id, &state.counters);
             self.thread_counts(id).for_each(|it| add(id, &it.counters));
         }
+    }
+
+    /// Returns the owners of the parts that [`Self::for_each_counters`] visits.
+    pub(super) fn share_counters(&self) -> (ByTarget<TargetState>, ByTarget<ThreadCounts>) {
+        let states = self.states.borrow();
+        let states = states.iter().map(|(&id, it)| (id, Arc::clone(it)));
+        let threads = (self.thread_counts.iter())
+            .flat_map(|(&id, all)| all.iter().map(move |(_, it)| (id, Arc::clone(it))));
+        (states.collect(), threads.collect())
     }
 
     /// Returns the targets that have connections or requests, each with their number.

@@ -55,9 +55,15 @@ pub(super) fn execute(arguments: &Arguments, out: &mut dyn Write) -> Result<(), 
             let services = status.configured_services().filter(|it| {
                 it.pool == pool.name && service.is_none_or(|wanted| wanted.name == it.name)
             });
-            for ServiceStatus { name, .. } in services {
+            for ServiceStatus {
+                name, last_minute, ..
+            } in services
+            {
                 if let Some(requests) = requests.get(&(name.clone(), server.name.clone())) {
                     writeln!(out, "  service {name}: {requests}")?;
+                }
+                if let Some(minute) = last_minute.as_ref().and_then(|it| it.server(&server.name)) {
+                    writeln!(out, "  service {name}, last minute: {minute}")?;
                 }
             }
         }
@@ -91,6 +97,7 @@ fn print_summary(
         since_ms,
         reads,
         requests,
+        last_minute,
         ..
     }) = service
     {
@@ -106,6 +113,9 @@ fn print_summary(
         }
         if let Some(requests) = requests {
             writeln!(out, "  {requests}")?;
+        }
+        if let Some(minute) = last_minute {
+            writeln!(out, "  last minute: {minute}")?;
         }
     }
     let leader = match (&pool.leader, pool.has_roles) {

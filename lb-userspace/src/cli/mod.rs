@@ -22,6 +22,7 @@ mod import;
 #[cfg(test)]
 mod incidents;
 mod init;
+mod last_minute;
 mod pages;
 mod pause;
 mod private_clients;

@@ -13,7 +13,7 @@ use lb_config::{ServerName, ServiceName};
 use super::color::Severity;
 use super::table::{Table, or_dash, per_second, quantity};
 use super::watch::Watch;
-use super::{Connection, Failure, client};
+use super::{Connection, Failure, client, last_minute};
 
 /// The arguments of `lb stats`.
 #[derive(Debug, clap::Args)]
@@ -122,6 +122,7 @@ fn print(
         print_targets(targets, status, rates, out)?;
     }
     print_requests(stats, rates, out)?;
+    last_minute::print(status, out)?;
     writeln!(out)?;
     print_verdicts(verdicts, rates, out)?;
     print_table_usage(table, out)?;

@@ -13,7 +13,7 @@ use super::starting::wait_for_socket;
 use super::stats::{add_requests, print_connection_log};
 use super::table::{Table, duration, or_dash, wrap_for_terminal};
 use super::watch::Watch;
-use super::{Connection, Failure};
+use super::{Connection, Failure, last_minute};
 
 /// The arguments of `lb status`.
 #[derive(Debug, clap::Args)]
@@ -136,6 +136,7 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
         let table = Table::new(services).left("SERVICE", |service| service.name.to_string());
         add_requests(table, |service| service.requests, true).print(out)?;
     }
+    last_minute::print(status, out)?;
     if !tls.handshakes.is_empty() {
         writeln!(out)?;
         print_handshakes(&tls.handshakes, out)?;

@@ -142,6 +142,7 @@ fn snapshot() -> Snapshot {
     Snapshot {
         status: Arc::new(status()),
         stats: Arc::new(stats()),
+        times: Arc::default(),
     }
 }
 
@@ -315,6 +316,7 @@ fn service(
         resumes_in_ms: None,
         paused_with: None,
         reads: None,
+        last_minute: None,
         open_writes: None,
         requests: None,
         targets,

@@ -205,6 +205,16 @@ fn all_views_count_the_requests_of_one_service() {
         expect_line(&metrics, line);
     }
 
+    wait_for("the times", || {
+        let metrics = cluster.metrics();
+        let lines = [
+            r#"lb_service_response_seconds_count{service="s",kind="write"} 2"#,
+            r#"lb_target_response_seconds_count{service="s",server="n2",kind="read"} 2"#,
+            r#"lb_service_usual_failure{service="s",failure="502 connection_terminated"} 1"#,
+        ];
+        lines.iter().all(|it| metrics.contains(it)).then_some(())
+    });
+
     let csv = agent.lb(&["stats", "--csv"]);
     let cells = |prefix: &str, columns: &str| {
         let line = csv.lines().find(|line| line.starts_with(prefix)).unwrap();

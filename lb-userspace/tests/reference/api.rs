@@ -118,7 +118,14 @@ impl Page {
         let fields = self.field_table(own, is_request, &mut used);
         self.text += &format!("### {name}\n{}\n\n{fields}\n", description(&item.attrs));
         for field in flattened {
-            self.write_variants(&split_type(&field.ty).0, &mut used);
+            let inner = split_type(&field.ty).0;
+            if self.enums.contains_key(&inner) {
+                self.write_variants(&inner, &mut used);
+            } else {
+                let (fields, meaning) = (link(&inner), description(&field.attrs));
+                self.text += &format!("It also has the fields of {fields}. {meaning}\n\n");
+                used.push(inner);
+            }
         }
         used.iter().for_each(|name| self.write_struct(name));
     }

@@ -95,7 +95,7 @@ fn column_tags(name: &str) -> &'static str {
         "qmax" | "smax" | "rate_max" => "MMP:u32",
         "slim" => "CLP:u32",
         "status" => "SGP:str",
-        "weight" | "throttle" | "qtime" => "MaP:u32",
+        "weight" | "throttle" | "qtime" | "ctime" | "rtime" | "ttime" => "MaP:u32",
         "act" | "bck" => "SGP:u32",
         "lastchg" => "MAP:u32",
         "pid" => "KGP:u32",

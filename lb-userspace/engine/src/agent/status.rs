@@ -234,6 +234,7 @@ impl Agent {
                 since_ms: since_ms(reads),
             }),
             requests: None,
+            last_minute: None,
             open_writes: None,
             connections: 0,
             is_imbalanced: false,

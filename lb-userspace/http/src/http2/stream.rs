@@ -17,7 +17,7 @@ use super::channel::Channels;
 use super::pipe::{Break, Leftovers, Part, Pipe};
 use super::size_of_fields;
 use super::upload::Upload;
-use crate::message::{OwnError, grpc};
+use crate::message::{OwnError, Summary, grpc};
 use crate::request::{Activity, FINISH_TIME, Order, Request, Session, Stage, forward};
 use crate::service::{Holding, Reservation};
 
@@ -220,6 +220,7 @@ impl Stream<'_> {
         let mut download = self.send_head(head, !body.has_nothing())?;
         // A server can send the head long before the result.
         let mut awaits_message = self.is_call;
+        let mut awaits_status = self.is_call && status == StatusCode::OK;
         let passed = poll_fn(|context| {
             // Each direction goes on while the other one is stalled, or has ended.
             let upload = call.with_upload(|upload| {
@@ -228,6 +229,12 @@ impl Stream<'_> {
             });
             if let Some(pipe) = &mut download {
                 body.gather(context);
+                if let Some(Ok(Some(trailers))) = &body.ending
+                    && std::mem::take(&mut awaits_status)
+                {
+                    let value_of = |name| trailers.get(name).map(http::HeaderValue::as_bytes);
+                    request.judge_trailers(&Summary::new(status, value_of));
+                }
                 pipe.drive(context, &mut body, |part| {
                     request.count_received(part.len());
                     if std::mem::take(&mut awaits_message) {

@@ -6,10 +6,12 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use http::StatusCode;
 use lb_common::wire::proxy_header::Header;
 use lb_config::Alpn;
 use lb_engine::ClientFailure;
 use lb_engine::retry::CONNECT_TIMEOUT;
+use lb_engine::traffic::FailureCause;
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::Request;
@@ -143,6 +145,7 @@ impl Attempt<'_> {
     /// false if the server was replaced meanwhile, because that must not get a write.
     pub(crate) fn begin(&self, source: SocketAddr, handshake: Option<Duration>) -> bool {
         self.request.set_source(source);
+        handshake.inspect(|&time| self.request.count_handshake(time));
         let is_current = self.request.with_lease(|lease| {
             lease.count_connected(handshake);
             lease.time_after_reset().is_none()
@@ -212,7 +215,11 @@ impl Attempt<'_> {
         self.request.with_lease(|lease| {
             increment(&lease.counters().requests);
             increment(&lease.counters().errors);
+            if !failure.proves_unapplied() {
+                lease.counters().count_failure(FailureCause::NoAnswer);
+            }
         });
+        self.request.count_server_time();
         // The repeat of a read may wait for this check.
         if failure == Failure::Closed && self.request.kind == Kind::Read {
             self.report(ClientFailure::TurnedAway);
@@ -222,17 +229,39 @@ impl Attempt<'_> {
 
     /// Counts the head of an answer to a request for `target`, and returns the failure that it shows.
     pub(crate) fn judge(&self, answer: &Summary, target: &[u8]) -> Option<Failure> {
+        let failure = repeat::failure_in_head(answer, target, &self.request.settings.authorities);
         self.request.with_lease(|lease| {
             increment(&lease.counters().requests);
             lease.counters().count_answer(answer.status);
+            // The body of a 503 can still make it a refusal.
+            if failure.is_none() {
+                lease.counters().judge_status(answer.status);
+            }
         });
-        let failure = repeat::failure_in_head(answer, target, &self.request.settings.authorities);
+        self.request.count_server_time();
         failure.inspect(|_| self.report(ClientFailure::TurnedAway))
     }
 
     /// Reads an answer that shows a `failure`. The client gets it if the repeat finds no server. `poll_body`
     /// returns the whole body, or `None` if that has more than [`ERROR_BODY_MAX`].
     pub(crate) async fn read_failure<A>(
+        &self,
+        answer: A,
+        failure: Failure,
+        poll_body: impl FnMut(&mut A, &mut Context<'_>) -> Poll<Result<Option<Vec<u8>>, Failure>>,
+    ) -> Outcome<A> {
+        let outcome = self.read_body(answer, failure, poll_body).await;
+        if failure == Failure::Unavailable
+            && !matches!(outcome, Outcome::Failed(Failure::Refused, _))
+        {
+            let status = StatusCode::SERVICE_UNAVAILABLE;
+            self.request
+                .with_lease(|it| it.counters().judge_status(status));
+        }
+        outcome
+    }
+
+    async fn read_body<A>(
         &self,
         mut answer: A,
         failure: Failure,

@@ -101,7 +101,9 @@ async fn make_attempts<S: Sender>(
                 request.leave_doubted_server(doubt);
                 last_target = target;
                 is_repeat = false;
-                next = search.after_doubt(request, (doubt, server), Instant::now());
+                let now = Instant::now();
+                request.stopwatch.restart(now);
+                next = search.after_doubt(request, (doubt, server), now);
                 continue;
             }
             Outcome::Failed(Failure::Closed | Failure::Lost | Failure::TimedOut, _)
@@ -119,6 +121,7 @@ async fn make_attempts<S: Sender>(
             has_budget: state.budget.allows_repeat(),
         };
         let now = Instant::now();
+        request.stopwatch.restart(now);
         let verdict = search.after_failure(failed, now);
         if verdict.is_ok() || failure.proves_unapplied() {
             request.count_as_unsent();

@@ -4,8 +4,10 @@ mod attempt;
 mod forward;
 mod fresh;
 mod idleness;
+mod measure;
 mod session;
 mod state;
+mod stopwatch;
 mod thread;
 
 use std::time::Duration;

@@ -11,6 +11,7 @@ use http::{Method, StatusCode};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use tokio::time::{Sleep, sleep};
 
+use super::stopwatch::Stopwatch;
 use super::{Activity, Session};
 use crate::decision::{Kind, is_certificate_login};
 use crate::message::{Explained, OwnError, target};
@@ -35,6 +36,7 @@ pub(crate) struct Request<'a> {
     pub(crate) settings: Rc<Settings>,
     pub(crate) kind: Kind,
     pub(crate) started: Instant,
+    pub(super) stopwatch: Stopwatch,
     /// True if it would get the rights of the certificate of `lb`.
     pub(super) is_denied: bool,
     progress: Cell<Progress>,
@@ -86,6 +88,7 @@ impl<'a> Request<'a> {
             is_denied: settings.refuses_certificate_login && is_certificate_login(path),
             settings,
             started,
+            stopwatch: Stopwatch::new(started),
             progress: Cell::new(Progress::Unsent),
             lease: RefCell::default(),
             last_time: RefCell::default(),
@@ -171,14 +174,17 @@ impl<'a> Request<'a> {
 
     /// Measures a wait that is usual for a fresh read, and so does not count as one.
     pub(super) async fn wait_for_positions<T>(&self, waiting: impl Future<Output = T>) -> T {
-        let start = Instant::now();
-        let result = waiting.await;
-        self.update_record(|record| record.waited += start.elapsed());
-        result
+        self.stopwatch.pause(waiting).await
     }
 
-    /// Counts the answer that the client gets.
+    /// Counts the answer of a server that the client gets.
     pub(crate) fn begin_answer(&self, status: StatusCode) {
+        self.settings.state.counters.judge_status(status);
+        self.count_answer(status);
+    }
+
+    fn count_answer(&self, status: StatusCode) {
+        self.count_service_time();
         self.progress.set(Progress::Answering);
         self.session.has_deadline.set(false);
         self.settings.state.counters.count_answer(status);
@@ -196,8 +202,8 @@ impl<'a> Request<'a> {
     pub(crate) fn begin_own_answer(&self, error: OwnError) -> Explained {
         let explained = self.explain(error);
         self.take_lease();
-        self.begin_answer(error.status);
-        increment(&self.settings.state.counters.errors);
+        self.count_answer(error.status);
+        self.settings.state.counters.count_own_error(error);
         self.update_record(|record| record.error = Some(error.name));
         explained
     }
@@ -231,10 +237,18 @@ impl<'a> Request<'a> {
 
 impl Drop for Request<'_> {
     fn drop(&mut self) {
+        // Otherwise, a server that is slower than its clients' timeout would have no times.
+        if self.progress.get() == Progress::Sent {
+            self.count_server_time();
+        }
+        if !self.is_answering() {
+            self.count_service_time();
+        }
         self.take_lease();
         self.session.activity.set(Activity::Idle);
         self.session.has_deadline.set(false);
         if let Some(mut record) = self.record.take() {
+            record.waited = self.stopwatch.waited();
             record.duration = self.started.elapsed();
             self.session.thread.shared.balancer.log(*record);
         }

@@ -11,6 +11,7 @@ use lb_api::RequestCounts;
 use lb_checks::probe::questions::Questions;
 use lb_common::wire::proxy_header::Version;
 use lb_config::{Config, ForwardedFor, Mode, Pool, Route, Service, ServiceName};
+use lb_engine::traffic::Tally;
 use lb_tls::ServiceTls;
 use parking_lot::Mutex;
 
@@ -161,6 +162,14 @@ impl Services {
         states
             .map(|(name, state)| (name, state.counters.read()))
             .collect()
+    }
+
+    pub(crate) fn tallies(&self) -> BTreeMap<ServiceName, Tally> {
+        let mut tallies = BTreeMap::new();
+        for (name, state) in self.states() {
+            state.counters.add_to(tallies.entry(name).or_default());
+        }
+        tallies
     }
 
     pub(crate) fn tls_clients(&self, within: Duration) -> Vec<(ServiceName, IpAddr)> {

@@ -186,7 +186,8 @@ impl Connection<'_> {
             End::Reject(error) => {
                 let counters = &session.settings().state.counters;
                 increment(&counters.requests);
-                increment(&counters.errors);
+                increment(&counters.unread);
+                counters.count_own_error(error);
                 counters.count_answer(error.status);
                 let answer = Explained {
                     error,

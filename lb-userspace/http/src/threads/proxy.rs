@@ -10,6 +10,7 @@ use lb_api::RequestCounts;
 use lb_checks::probe::questions::Questions;
 use lb_config::{Config, Mode, ServiceName};
 use lb_engine::Agent;
+use lb_engine::traffic::Tally;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -112,6 +113,11 @@ impl HttpProxy {
     /// Returns the counters of each service.
     pub fn counts(&self) -> BTreeMap<ServiceName, RequestCounts> {
         self.services.lock().counts()
+    }
+
+    /// Returns the times and failures of each service.
+    pub fn tallies(&self) -> BTreeMap<ServiceName, Tally> {
+        self.services.lock().tallies()
     }
 
     /// Returns the services at which a TLS handshake has arrived within this time, each with its client.

@@ -243,6 +243,7 @@ impl MainLoop {
                 }
                 _ = load_tick.tick() => {
                     self.measure_load();
+                    self.measure_requests();
                     self.release_memory_if_due();
                     self.sessions.expire();
                     self.end_rebalances();
@@ -326,6 +327,15 @@ impl MainLoop {
                 warn!(%error, "cannot measure the rate of connections");
             }
         });
+    }
+
+    /// Measures the requests of the mode `http` in another thread.
+    fn measure_requests(&self) {
+        if self.paths.reader.proxy.http().is_started() {
+            let (resources, history) = (Arc::clone(&self.resources), self.history.clone());
+            let agent = self.engine.agent().clone();
+            spawn_blocking(move || resources.measure_requests(&agent, &history));
+        }
     }
 
     /// Releases the free pages once after a start or a reload. Doing that regularly would delay

@@ -22,6 +22,7 @@ use lb_config::{Config, Mode, Overrides, PoolName, Server, ServerKey, Service, S
 use lb_engine::Agent;
 use lb_engine::rebalance::Imbalances;
 use lb_engine::tables::installed::{KernelTables, TargetEntry};
+use lb_engine::traffic::{Reading, Traffic};
 use lb_host::process::log;
 use lb_kernel::counters::Counts;
 use lb_kernel::flows::{Connection, ConnectionFilter};
@@ -42,6 +43,7 @@ pub struct AgentResources {
     /// For the connections of clients in the mode `http`. In `load_meter`, these services have requests.
     client_meter: Mutex<LoadMeter>,
     imbalances: Mutex<Imbalances>,
+    traffic: Mutex<Traffic>,
 }
 
 impl AgentResources {
@@ -53,6 +55,7 @@ impl AgentResources {
             load_meter: Mutex::default(),
             client_meter: Mutex::default(),
             imbalances: Mutex::default(),
+            traffic: Mutex::default(),
         }
     }
 
@@ -80,6 +83,19 @@ impl AgentResources {
             self.measure_clients(installed);
         }
         Ok(())
+    }
+
+    /// Reads the times and failures of requests, and records each warning that begins or ends.
+    pub fn measure_requests(&self, agent: &Agent, history: &History) {
+        // The lock comes first, so that no reading overtakes an earlier one.
+        let mut traffic = self.traffic.lock();
+        let reading = Reading {
+            services: self.paths.proxy.http().tallies(),
+            targets: self.paths.proxy.policy().request_tallies(),
+        };
+        for notice in traffic.update(Instant::now(), agent, reading) {
+            history.record_notice(&notice);
+        }
     }
 
     fn measure_clients(&self, installed: &KernelTables) {
@@ -264,6 +280,7 @@ impl AgentView {
     fn add_requests(&self, status: &mut Status, queues: &BTreeMap<SocketAddr, QueueStatus>) {
         let (paths, config) = (&self.resources.paths, self.agent.config());
         let requests = paths.proxy.http().counts();
+        let (traffic, now) = (self.resources.traffic.lock(), Instant::now());
         for service in status
             .services
             .iter_mut()
@@ -274,6 +291,7 @@ impl AgentView {
             service.open_writes = Some(service.connections);
             service.connections = paths.http_clients(service.listen).unwrap_or(0);
             service.requests = requests.get(name).copied();
+            service.last_minute = traffic.last_minute(now, name);
             service.paused_with = self.held_writes.get(&name.without_address()).cloned();
             // As for writes, the first listener of a wildcard has the counts of the queue.
             let first = config.services.get(name).filter(|it| it.is_configured());
@@ -290,7 +308,9 @@ impl AgentView {
     /// The counters cannot be read.
     pub fn snapshot(&self) -> Result<Snapshot, QueryError> {
         let (stats, counts) = self.read_counters().map_err(counters_error)?;
+        let times = self.resources.traffic.lock().totals().into();
         Ok(Snapshot {
+            times,
             status: Arc::new(self.status_with(counts.open_connections())),
             stats: Arc::new(stats),
         })

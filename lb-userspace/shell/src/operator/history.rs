@@ -317,6 +317,17 @@ fn notice_event(notice: &Notice) -> AgentEvent {
             server,
             ..
         } => (EventKind::Service, Some(pool), Some(server), Some(service)),
+        Notice::Requests {
+            service,
+            pool,
+            server,
+            ..
+        } => (
+            EventKind::Problem,
+            Some(pool),
+            server.as_ref(),
+            Some(service),
+        ),
         Notice::TablesFull { service, .. } => (EventKind::Problem, None, None, Some(&service.name)),
     };
     AgentEvent {

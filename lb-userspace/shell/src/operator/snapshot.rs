@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lb_api::{Stats, Status, path};
+use lb_engine::traffic::Totals;
 use tokio::sync::{Mutex, mpsc};
 
 use crate::operator::admin::{Query, QueryError, ask};
@@ -21,6 +22,8 @@ pub struct Snapshot {
     pub status: Arc<Status>,
     /// Counters of the kernel.
     pub stats: Arc<Stats>,
+    /// The times of all requests, which only the metrics need.
+    pub times: Arc<[Totals]>,
 }
 
 /// Creates and caches snapshots. Clones share the cache.
@@ -112,6 +115,7 @@ pub(crate) mod tests {
         Snapshot {
             status: Arc::new(lb_api::sample::status(status)),
             stats: Arc::new(lb_api::sample::stats(stats)),
+            times: Arc::default(),
         }
     }
 

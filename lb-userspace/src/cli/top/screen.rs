@@ -7,7 +7,8 @@ use std::cmp::Reverse;
 use std::iter;
 
 use lb_api::{
-    AgentEvent, ServerStatus, ServiceState, ServiceStatus, TargetStatus, Urgency, printable,
+    AgentEvent, LastMinute, ServerStatus, ServiceState, ServiceStatus, TargetStatus, Urgency,
+    printable,
 };
 use lb_config::AdminState;
 use ratatui::Frame;
@@ -232,7 +233,7 @@ fn status_lines(view: &View, width: usize) -> Vec<Line<'static>> {
 }
 
 /// Describes the requests of the services in the mode `http`, the busiest ones first.
-fn request_lines(view: &View) -> impl Iterator<Item = Line<'static>> {
+fn request_lines(view: &View) -> Vec<Line<'static>> {
     let services = view.snapshot.stats.services.iter().filter_map(|it| {
         Some((
             &it.service,
@@ -243,9 +244,31 @@ fn request_lines(view: &View) -> impl Iterator<Item = Line<'static>> {
     let mut services = Vec::from_iter(services);
     services.sort_by(|a, b| b.2.total_cmp(&a.2));
     let services = services.into_iter().take(REQUEST_LINES_MAX);
-    services.map(|(name, requests, rate)| {
-        line(&format!("{name}: {} req/s; {requests}", per_second(rate)))
-    })
+    let mut lines = Vec::new();
+    for (name, requests, rate) in services {
+        lines.push(line(&format!(
+            "{name}: {} req/s; {requests}",
+            per_second(rate)
+        )));
+        let service = view
+            .snapshot
+            .status
+            .services
+            .iter()
+            .find(|it| it.name == *name);
+        lines.extend(service.and_then(|it| time_line(it.last_minute.as_ref()?)));
+    }
+    lines
+}
+
+/// Describes the times of the last minute: all of it, the part in `lb`, and the slowest server.
+fn time_line(minute: &LastMinute) -> Option<Line<'static>> {
+    let (all, wait) = (minute.all.answer?, minute.wait?);
+    let servers = minute.servers.iter();
+    let servers = servers.filter_map(|it| Some((&it.server, it.all.answer?)));
+    let slowest = servers.max_by(|a, b| a.1.p99_ms.total_cmp(&b.1.p99_ms));
+    let slowest = slowest.map_or_else(String::new, |(name, it)| format!(", slowest {name} {it}"));
+    Some(line(&format!("  median/p99 {all}, in lb {wait}{slowest}")))
 }
 
 /// Describes the queues in which connections wait or have waited, the longest ones first.
@@ -466,6 +489,14 @@ fn draw_details(view: &View, frame: &mut Frame<'_>, area: Rect) {
             .iter()
             .map(|explanation| line(&format!("  {explanation}"))),
     );
+    let services = view.snapshot.status.services.iter();
+    lines.extend(services.filter(|it| it.pool == pool.name).filter_map(|it| {
+        let minute = it.last_minute.as_ref()?.server(name)?;
+        Some(line(&format!(
+            "  service {}, last minute: {minute}",
+            it.name
+        )))
+    }));
     let width = usize::from(area.width).max(1);
     let height: usize = lines.iter().map(|line| line.width().div_ceil(width)).sum();
     let height = (height as u16 + 1).min(area.height);

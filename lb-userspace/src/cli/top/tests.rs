@@ -137,6 +137,37 @@ fn a_service_in_the_mode_http_shows_its_requests_and_the_connections_of_its_clie
 }
 
 #[test]
+fn the_times_of_a_service_name_its_slowest_server() {
+    let summary = |server: &str, ms: f64| {
+        let times = json!({ "requests": 9, "mean_ms": ms, "median_ms": ms, "p99_ms": 2.0 * ms });
+        json!({
+            "server": server, "requests": 9, "rate": 1.0, "failed": 0, "is_failing": false,
+            "answer": times, "reads": times, "connect_ms": 0.0,
+        })
+    };
+    let (mut snapshot, mut minute) = (snapshot(1), summary("", 20.0));
+    minute["wait"] = summary("", 0.0)["answer"].take();
+    minute["servers"] = json!([summary("n1", 2.0), summary("n2", 3000.0)]);
+    snapshot.status.services[0].last_minute = from_value(minute).unwrap();
+    let service = json!({
+        "service": "kv-write", "listen": "10.0.0.100:8080", "connections": 7, "refused": 0,
+        "requests": lb_api::RequestCounts::default(),
+    });
+    snapshot.stats.services = lb_api::sample::stats(json!({ "services": [service] })).services;
+    let mut view = View::new(snapshot);
+    assert_eq!(
+        screen(&mut view, 80, 24)[4],
+        "  median/p99 20ms/40ms, in lb 0ms/0ms, slowest n2 3.0s/6.0s"
+    );
+    press_keys(&mut view, "\n");
+    let details = screen(&mut view, 80, 24).join("\n");
+    assert!(
+        details.contains("median/p99: reads 2.0ms/4.0ms"),
+        "{details}"
+    );
+}
+
+#[test]
 fn everything_fits_a_small_terminal() {
     let lines = screen(&mut view(), 80, 24);
     let expected = [

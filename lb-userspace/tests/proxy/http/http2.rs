@@ -234,6 +234,32 @@ fn each_call_of_one_channel_is_routed() {
 }
 
 #[test]
+fn a_call_fails_by_its_status_in_the_head_or_in_the_trailers() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    run(async {
+        let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
+        nodes.server_of(&client, WRITE).await;
+        for code in ["5", "13"] {
+            let response = client.call(WRITE);
+            nodes.next().await.fail(code, "early");
+            status(response).await;
+            let response = client.call(WRITE);
+            let trailers = headers(&[("grpc-status", code)]);
+            nodes.next().await.begin().send_trailers(trailers).unwrap();
+            status(response).await;
+        }
+        nodes.server_of(&client, WRITE).await;
+    });
+    let minute = times::wait_for_minute(&agent, |it| {
+        it.all.requests == 6 && it.servers.iter().any(|it| it.all.requests == 6)
+    });
+    for requests in [&minute.all, &minute.servers[0].all] {
+        let expected = "2 of 6 requests in the last minute, mostly with 500";
+        assert_eq!(requests.describe_failures(), expected);
+    }
+}
+
+#[test]
 fn a_stream_runs_in_both_directions_until_its_client_cancels_it() {
     let (servers, agent) = cluster::<1>(TO_LEADER);
     run(async {

@@ -12,6 +12,7 @@ mod operations;
 mod queue;
 mod repeats;
 mod reuse;
+mod times;
 mod tls;
 mod unchanged;
 

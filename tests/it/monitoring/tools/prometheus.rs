@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use lb_tests::balancer::{Balancer, Configuration, WRITE_SERVICE};
+use lb_tests::cluster::HEALTH_PORT;
 use lb_tests::fake::{FakeNode, ReportedRole};
 use lb_tests::lab::{Lab, Process, Spec, address};
 use lb_tests::privilege::has_requirements;
@@ -84,7 +85,15 @@ struct Monitoring {
 
 impl Monitoring {
     fn start() -> Self {
-        let site = Site::start(send_from_vip);
+        let site = Site::start(|configuration| {
+            send_from_vip(configuration);
+            // Only the port for checks speaks HTTP.
+            configuration.read_service = format!(
+                "[service.api]\nlisten = '{}'\npool = 'kv'\nmode = 'http'\nroute = 'leader'\n\
+                 server_port = {HEALTH_PORT}\nretries = 0",
+                address::HTTP
+            );
+        });
         let lab = &site.lab;
         let run_directory = lab.run_directory();
         let file = run_directory.join("prometheus.yml");
@@ -137,6 +146,16 @@ impl Monitoring {
         found.unwrap_or_else(|| panic!("no result for {query}; the log of lb ends with:\n{log}"))
     }
 
+    /// Returns the summary of a firing alert, if one contains `text`.
+    fn find_summary(&self, text: &str) -> Option<String> {
+        let request = || http::get(PROMETHEUS, "/api/v1/alerts", WAIT_TIMEOUT);
+        let answer = self.site.lab.balancer().enter(request).ok()?.json();
+        let alerts = answer["data"]["alerts"].as_array()?.iter();
+        let firing = alerts.filter(|alert| alert["state"] == "firing");
+        let mut summaries = firing.filter_map(|alert| alert["annotations"]["summary"].as_str());
+        summaries.find(|it| it.contains(text)).map(str::to_owned)
+    }
+
     /// Connects to both services.
     fn connect(&self) {
         for service in [address::WRITE, address::READ] {
@@ -153,6 +172,15 @@ fn the_alerts_and_the_dashboard_work_with_real_metrics() {
     }
     let mut monitoring = Monitoring::start();
     monitoring.connect();
+    // The leader answers this path with 503.
+    let summary = wait_for(WAIT_TIMEOUT, || {
+        let request = || http::get(address::HTTP, "/replica", WAIT_TIMEOUT);
+        assert_eq!(monitoring.site.client().enter(request).unwrap().status, 503);
+        monitoring.find_summary("requests of api fail,")
+    });
+    let summary = summary.expect("no alert about the requests");
+    assert!(summary.ends_with("fail, mostly with 503"), "{summary}");
+    monitoring.wait_for_result("ALERTS{alertname=\"LbRequestsFailAtServer\",server=\"n1\"}");
     // A server fails, and then there is no leader.
     monitoring.site.stop_server(3);
     monitoring.wait_for_result("lb_server_status{server=\"n3\",state=\"DOWN\"} == 1");

@@ -5,6 +5,7 @@ mod certificates;
 mod clusters;
 mod disconnected_replicas;
 mod discovery;
+mod failing_requests;
 mod first_algorithm;
 mod health;
 mod hosts;

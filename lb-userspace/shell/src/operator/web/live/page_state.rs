@@ -172,7 +172,7 @@ impl PageStateBuilder {
         history: &History,
         may_change: bool,
     ) -> PageState {
-        let Snapshot { status, stats } = snapshot;
+        let Snapshot { status, stats, .. } = snapshot;
         let mut page_state = PageState {
             at_ms: unix_time(),
             facts: BTreeMap::new(),
@@ -219,6 +219,9 @@ impl PageStateBuilder {
                 "wrong": state != ServiceState::Serving.word() || is_silent,
             });
             page_state.add(format!("service/{}", service.name), &fact);
+            if let Some(last_minute) = &service.last_minute {
+                page_state.add(format!("requests/{}", service.name), last_minute);
+            }
         }
         let serves = services_by_server(status);
         let overrides = status.overrides.iter();
@@ -499,6 +502,7 @@ mod tests {
         let last_check = Explanation::Check(format!("last check: {connections} ms ago"));
         status.pools[0].servers[0].why.push(last_check);
         Snapshot {
+            times: Arc::default(),
             status: Arc::new(status),
             stats: Arc::new(lb_api::sample::stats(stats)),
         }

@@ -10,6 +10,7 @@ mod process;
 mod services;
 mod targets;
 mod text;
+mod times;
 mod tls;
 
 use std::fmt::Write as _;
@@ -76,7 +77,8 @@ impl Metrics {
         self.respond(snapshot).text + "# EOF\n"
     }
 
-    fn respond(&self, Snapshot { status, stats }: &Snapshot) -> Response {
+    fn respond(&self, snapshot: &Snapshot) -> Response {
+        let Snapshot { status, stats, .. } = snapshot;
         let mut response = Response::default();
         process::write_process(&mut response, self.started);
         agent::write_agent(&mut response, status, stats);
@@ -87,6 +89,8 @@ impl Metrics {
         pools::write_servers(&mut response, status);
         services::write_services(&mut response, status, stats);
         services::write_requests(&mut response, stats);
+        times::write_times(&mut response, &snapshot.times);
+        times::write_failures(&mut response, status);
         tls::write_tls(&mut response, &status.tls);
         let mut targets = self.totals.lock();
         targets.update(&stats.targets);

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use lb_api::{
-    CheckStatus, LoadStats, PeerStatus, QueueStatus, ReadsStatus, RequestCounts, TargetStats,
+    CheckStatus, LastMinute, LoadStats, PeerStatus, QueueStatus, ReadsStatus, RequestCounts,
+    RequestSummary, ServerRequests, TargetStats,
 };
+use lb_engine::traffic::{Amount, Measure, Slot, Tally, Totals, find_bucket};
 
 use super::text::write_labels;
 use super::*;
@@ -68,7 +70,42 @@ fn full_snapshot() -> Snapshot {
     .unwrap();
     stats.targets = vec![target("web", "n1", 1, 100)];
     (stats.services[0].open, stats.services[0].requests) = (Some(2), Some(requests(8)));
+    let status = Arc::make_mut(&mut all.status);
+    let failing = RequestSummary {
+        usual_failure: Some("500".to_owned()),
+        is_failing: true,
+        ..RequestSummary::default()
+    };
+    status.services[0].requests = Some(requests(8));
+    status.services[0].last_minute = Some(LastMinute {
+        all: failing.clone(),
+        wait: None,
+        servers: vec![ServerRequests {
+            server: "n1".into(),
+            all: failing,
+        }],
+    });
+    all.times = [totals("web", 1)].into();
     all
+}
+
+/// Returns a service whose reads have taken 1 ms, 3 ms and 200 s.
+fn totals(service: &str, servers: u32) -> Totals {
+    let mut tally = Tally::default();
+    for ms in [1, 3, 200_000] {
+        let (index, micros) = find_bucket(Duration::from_millis(ms));
+        tally.add(
+            Slot::Time(Measure::Read, index),
+            Amount { count: 1, micros },
+        );
+    }
+    let all = Arc::new(tally);
+    let servers = (1..=servers).map(|it| (format!("n{it}").into(), Arc::clone(&all)));
+    Totals {
+        service: service.into(),
+        servers: servers.collect(),
+        all,
+    }
 }
 
 fn requests(total: u64) -> RequestCounts {
@@ -127,6 +164,13 @@ fn every_metric_has_its_value() {
         "lb_service_status{service=\"web\",state=\"no-target\"} 1",
         "lb_service_refused_total{service=\"web\",reason=\"no_target\"} 4",
         "lb_target_bytes_in_total{service=\"web\",server=\"n1\"} 100",
+        "lb_service_response_seconds_bucket{le=\"0.001\",service=\"web\",kind=\"read\"} 1",
+        "lb_service_response_seconds_bucket{le=\"15.0\",service=\"web\",kind=\"read\"} 2",
+        "lb_service_response_seconds_bucket{le=\"+Inf\",service=\"web\",kind=\"read\"} 3",
+        "lb_service_request_wait_seconds_count{service=\"web\"} 0",
+        "lb_target_response_seconds_sum{service=\"web\",server=\"n1\",kind=\"read\"} 200.004",
+        "lb_service_failing{service=\"web\"} 1",
+        "lb_target_usual_failure{service=\"web\",server=\"n1\",failure=\"500\"} 1",
         "lb_table_max_connections{table=\"connections\"} 1",
         "lb_packets_total{action=\"transmit\",reason=\"forward\"} 5",
     ] {
@@ -246,6 +290,9 @@ fn the_cost_of_a_scrape_is_linear() {
                 service.service = format!("s{number:04}").into();
                 service
             })
+            .collect();
+        all.times = (0..services)
+            .map(|it| totals(&format!("s{it:04}"), 32))
             .collect();
         let metrics = Metrics::default();
         let durations = (0..5).map(|_| {
