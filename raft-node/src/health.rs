@@ -123,7 +123,8 @@ fn report_headers(report: &Report) -> HeaderMap {
         term,
         leader,
         leader_api: _,
-        last_applied,
+        last_applied: _,
+        position,
         lag,
         quorum_age_ms,
         members_index: _,
@@ -132,7 +133,7 @@ fn report_headers(report: &Report) -> HeaderMap {
     let numbers = [
         ("x-raft-node", Some(*id)),
         ("x-raft-term", Some(*term)),
-        ("x-raft-last-applied", Some(*last_applied)),
+        ("x-raft-last-applied", *position),
         ("x-raft-lag", Some(*lag)),
         ("x-raft-leader", *leader),
         ("x-raft-quorum-age-ms", *quorum_age_ms),

@@ -64,6 +64,9 @@ pub struct Report {
     pub leader_api: Option<String>,
     /// Index of the last applied log entry.
     pub last_applied: u64,
+    /// `last_applied`, if a balancer may rely on it: see [`role::position`].
+    #[serde(skip)]
+    pub position: Option<u64>,
     /// Number of committed entries that are not applied yet, as of the leader's last message.
     pub lag: u64,
     /// For a leader: milliseconds since a quorum confirmed it.
@@ -239,6 +242,7 @@ impl Node {
             leader,
             leader_api: leader_member.map(|member| member.api.to_string()),
             last_applied: observation.applied.index,
+            position: role::position(&observation),
             lag,
             quorum_age_ms: observation
                 .quorum_age
@@ -283,6 +287,7 @@ impl Node {
             },
             term: metrics.current_term,
             leader: metrics.current_leader,
+            // openraft's metrics can be behind an acknowledged write.
             applied: *self.state_machine.watch_position().borrow(),
             quorum_age: self.quorum_acked_at(metrics).map(|at| at.elapsed()),
             contact_age: last_message.map(|last_message| last_message.received_at.elapsed()),

@@ -112,6 +112,13 @@ pub fn decide(observation: &Observation, timeouts: &RoleTimeouts) -> RoleDecisio
     }
 }
 
+/// Returns the index for `X-Raft-Last-Applied`. A new leader has none until it has applied an entry of
+/// its term, because it may not have applied all writes that its predecessor has acknowledged.
+pub fn position(observation: &Observation) -> Option<u64> {
+    let AppliedPosition { index, term } = observation.applied;
+    (observation.state != ServerState::Leader || term == observation.term).then_some(index)
+}
+
 fn decide_leader(observation: &Observation, timeouts: &RoleTimeouts) -> RoleDecision {
     match observation.quorum_age {
         None => unknown("leader, but no quorum has confirmed it yet"),
@@ -177,6 +184,14 @@ mod tests {
 
     fn ms(age: u64) -> Option<Duration> {
         Some(Duration::from_millis(age))
+    }
+
+    #[test]
+    fn only_a_leader_needs_an_entry_of_its_term_for_a_position() {
+        let in_next_term = |node| Observation { term: 6, ..node };
+        assert_eq!(position(&leader()), Some(10));
+        assert_eq!(position(&in_next_term(leader())), None);
+        assert_eq!(position(&in_next_term(replica())), Some(10));
     }
 
     #[test]

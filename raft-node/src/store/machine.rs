@@ -98,6 +98,8 @@ impl StateMachine {
         self.shared.position.subscribe()
     }
 
+    /// Changes the data, and then the position. Fresh reads rely on this order, and on the caller
+    /// acknowledging a write only afterwards.
     fn update<T>(&self, change: impl FnOnce(&mut Applied) -> T) -> T {
         let mut applied = self.shared.applied.write();
         let result = change(&mut applied);

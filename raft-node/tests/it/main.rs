@@ -6,6 +6,7 @@ mod cluster;
 mod crash;
 mod formation;
 mod membership;
+mod position;
 mod role;
 mod shutdown;
 mod startup_errors;
