@@ -43,6 +43,10 @@ pub struct Options {
     /// With a URL: a further port, which selects a server for each HTTP request. The demo always has one
     #[arg(long, requires = "url", conflicts_with_all = ["config", "tour"], value_name = "PORT")]
     http: Option<NonZeroU16>,
+    /// With --http: followers get the reads at that port, and no read misses an acknowledged write. The
+    /// nodes must report their position in the header X-Raft-Last-Applied
+    #[arg(long, requires = "http", conflicts_with_all = ["config", "tour"])]
+    fresh_reads: bool,
     /// With --http: the certificate and its chain, for TLS at that port
     #[arg(long, requires = "http", conflicts_with_all = ["config", "tour"], value_name = "FILE")]
     http_certificate: Option<PathBuf>,
@@ -225,6 +229,9 @@ impl Options {
         if let Some(port) = self.http {
             arguments.extend(["--http".into(), port.to_string().into()]);
         }
+        if self.fresh_reads {
+            arguments.push("--fresh-reads".into());
+        }
         for (option, file) in self.http_files() {
             arguments.extend([option.into(), file.into()]);
         }
@@ -269,6 +276,8 @@ mod tests {
             arguments("raft://a --grpc-service kv.Leader"),
             "run raft://a --grpc-service kv.Leader"
         );
+        let fresh = "raft://a --http 8080 --fresh-reads";
+        assert_eq!(arguments(fresh), format!("run {fresh}").as_str());
         let tls = "raft://a --http 8443 --http-certificate a --http-key b --http-client-ca c \
                    --http-server-certificate d";
         assert_eq!(arguments(tls), format!("run {tls}").as_str());
@@ -282,6 +291,8 @@ mod tests {
             "--config a --grpc-service kv.Leader",
             "--config a --http 8080",
             "raft://a --http 0",
+            "raft://a --fresh-reads",
+            "--tour --fresh-reads",
             "raft://a --http-certificate a",
             "raft://a --http 8443 --http-key a",
         ] {

@@ -234,7 +234,7 @@ impl Agent {
         wait_for("the end of the agent", || self.exit_status())
     }
 
-    fn exit_status(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.process.as_mut().unwrap().try_wait().unwrap()
     }
 

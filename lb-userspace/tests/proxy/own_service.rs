@@ -1,12 +1,13 @@
 //! The page "Your own Raft service": its contract, and its settings for other answers.
 
+mod fresh_option;
 mod grpc;
 pub mod http_option;
 mod http_tls;
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::thread;
@@ -37,6 +38,8 @@ struct Cluster {
     all: [SocketAddr; 3],
     /// A bit for each node that claims to lead. The highest one was elected last.
     claims: Arc<AtomicUsize>,
+    /// A bit for each node that reports a position.
+    positions: Arc<AtomicUsize>,
     other_protocols: Arc<AtomicUsize>,
 }
 
@@ -45,43 +48,55 @@ impl Cluster {
         let listeners = ["127.0.0.31", "127.0.0.32", "127.0.0.33"]
             .map(|ip| TcpListener::bind((ip, 0)).unwrap());
         let all = listeners.each_ref().map(|it| it.local_addr().unwrap());
-        let [claims, other_protocols] = [1, 0].map(|value| Arc::new(AtomicUsize::new(value)));
+        let [claims, positions, other_protocols] =
+            [1, 0, 0].map(|value| Arc::new(AtomicUsize::new(value)));
         for (id, listener) in listeners.into_iter().enumerate() {
             let (claims, other_protocols) = (claims.clone(), other_protocols.clone());
+            let positions = positions.clone();
+            let serve = move |mut stream: TcpStream| {
+                let mut request = [0; 4096];
+                let length = stream.read(&mut request).unwrap_or(0);
+                let request = String::from_utf8_lossy(&request[..length]);
+                let Some(path) = request
+                    .split(' ')
+                    .nth(1)
+                    .filter(|_| request.contains(" HTTP/"))
+                else {
+                    other_protocols.fetch_add(length, SeqCst);
+                    return;
+                };
+                let claims = claims.load(SeqCst);
+                let (leads, leader) = (claims & (1 << id) != 0, claims.ilog2() as usize);
+                let leader = if leads { id } else { leader };
+                let (status, body) = answer(
+                    &Node {
+                        id,
+                        leads,
+                        leader,
+                        all,
+                        request: request.to_lowercase(),
+                    },
+                    path,
+                );
+                let header = match positions.load(SeqCst) & (1 << id) {
+                    0 => "",
+                    _ => "X-Raft-Last-Applied: 7\r\n",
+                };
+                let answer = format!("HTTP/1.0 {status} -\r\n{header}\r\n{body}");
+                let _ = stream.write_all(answer.as_bytes());
+            };
+            // A fresh read keeps its connection silent until a question on another one is answered.
             thread::spawn(move || {
-                for mut stream in listener.incoming().flatten() {
-                    let mut request = [0; 4096];
-                    let length = stream.read(&mut request).unwrap_or(0);
-                    let request = String::from_utf8_lossy(&request[..length]);
-                    let Some(path) = request
-                        .split(' ')
-                        .nth(1)
-                        .filter(|_| request.contains(" HTTP/"))
-                    else {
-                        other_protocols.fetch_add(length, SeqCst);
-                        continue;
-                    };
-                    let claims = claims.load(SeqCst);
-                    let (leads, leader) = (claims & (1 << id) != 0, claims.ilog2() as usize);
-                    let leader = if leads { id } else { leader };
-                    let (status, body) = answer(
-                        &Node {
-                            id,
-                            leads,
-                            leader,
-                            all,
-                            request: request.to_lowercase(),
-                        },
-                        path,
-                    );
-                    let _ =
-                        stream.write_all(format!("HTTP/1.0 {status} -\r\n\r\n{body}").as_bytes());
+                for stream in listener.incoming().flatten() {
+                    let serve = serve.clone();
+                    thread::spawn(move || serve(stream));
                 }
             });
         }
         Self {
             all,
             claims,
+            positions,
             other_protocols,
         }
     }

@@ -30,6 +30,7 @@ use lb_host::network::resolver::SystemResolver;
 use lb_host::process::log;
 use lb_kernel::load::check_privileges;
 use peers::PeerOptions;
+use plan::PoolPlan;
 pub(super) use target::AccessOptions;
 use target::Target;
 use tokio::runtime::Runtime;
@@ -95,6 +96,9 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
 
     conclusion.plan.check_allowed_clients().map_err(invalid)?;
 
+    let doubt = runtime.block_on(check_fresh_reads(&survey, &conclusion.plan.pool));
+    let doubt = doubt.map_err(invalid)?;
+
     let text = conclusion.plan.to_string();
     let plan = &conclusion.plan;
     let access = &plan.pool.access;
@@ -119,12 +123,27 @@ pub(super) fn execute(arguments: Arguments, out: &mut dyn Write) -> Result<(), F
     let port_names = ask::names_of_port(&target);
     report.extend(conclude::describe_tls_port(plan, &protocol, port_names));
     report.extend(advice);
+    let notes = [doubt, conclude::note_on_stale_port(plan)];
+    report.extend(notes.iter().flatten().map(|note| format!("\n{note}")));
     let nics = runtime.block_on(Nics::read()).unwrap_or_default();
     let refused = plan.describe_refused_networks(&nics);
     report.extend(refused.map(|text| format!("\n{text}")));
     report.extend(conclusion.note.map(|note| format!("\n{note}")));
     log::print_line(&printable_lines(&report.join("\n")));
     Ok(())
+}
+
+/// Checks that the nodes report a position; no-op without `--fresh-reads`. Returns a warning if that is
+/// doubtful. It follows step 2, because the checks need the rule for the role.
+async fn check_fresh_reads(
+    survey: &ask::Survey,
+    pool: &PoolPlan,
+) -> Result<Option<String>, String> {
+    if !pool.access.fresh_reads {
+        return Ok(None);
+    }
+    conclude::check_system(pool)?;
+    conclude::check_positions(pool, &ask::positions(survey, &pool.role.keys).await)
 }
 
 fn invalid_options(problems: Vec<Problem>) -> Failure {

@@ -63,6 +63,7 @@ impl PoolPlan {
     /// so data that may be stale needs `--reads followers`.
     pub fn spreads_http_reads(&self) -> bool {
         match self.access.reads {
+            _ if self.access.fresh_reads => true,
             Some(reads) => reads == Reads::Followers,
             None => self.system.init.has_current_followers,
         }

@@ -23,10 +23,14 @@ pub(in crate::cli) struct AccessOptions {
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65535))]
     pub listen_port: Option<u16>,
     /// A further port, for HTTP or gRPC: lb sends each write to the leader, also on a
-    /// connection that the client keeps. Followers get its reads with `--reads followers`, or if their data is
-    /// current: in etcd and raft-node
+    /// connection that the client keeps. Followers get its reads with --fresh-reads or `--reads followers`,
+    /// or if their data is current: in etcd and raft-node
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub http: Option<u16>,
+    /// At the port of --http, followers get the reads, and no read misses an acknowledged write. The
+    /// nodes must report their position in the header X-Raft-Last-Applied
+    #[arg(long, requires = "http")]
+    pub fresh_reads: bool,
     /// The certificate and its chain, for TLS at the port of --http. Servers with TLS need this
     /// option, unless they are on loopback
     #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires = "http")]
@@ -109,6 +113,11 @@ impl AccessOptions {
             .first()
             .copied()
             .filter(|_| self.check_port.len() == 1)
+    }
+
+    /// Returns true if the operator has asked for reads at the followers, at any port.
+    pub fn wants_followers(&self) -> bool {
+        self.fresh_reads || self.reads == Some(Reads::Followers)
     }
 
     /// Returns true if the operator has asked for TLS.

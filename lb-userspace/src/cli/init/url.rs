@@ -17,8 +17,8 @@ use tracing::{error, info, warn};
 use super::ask::{self, ClientProtocol, Network, Pages, Survey};
 use super::conclude::{self, UrlPool};
 use super::plan::{Plan, PoolPlan};
-use super::target::{AccessOptions, Reads, Target};
-use super::{Failure, http_files, invalid};
+use super::target::{AccessOptions, Target};
+use super::{Failure, check_fresh_reads, http_files, invalid};
 
 /// Time between two attempts to examine a cluster that does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,7 +43,9 @@ pub(in crate::cli) fn configuration_for(
     let is_examined = examined.is_ok();
     let (pool, protocol, network) = match examined {
         Ok((survey, pages)) => {
-            let pool = conclude::pool_of_url(&target, &survey, pages.as_ref(), &stored)?;
+            let mut pool = conclude::pool_of_url(&target, &survey, pages.as_ref(), &stored)?;
+            let doubt = runtime.block_on(check_fresh_reads(&survey, &pool.pool));
+            pool.warnings.extend(doubt.map_err(invalid)?);
             let protocol = runtime.block_on(ask_protocol(&target, &survey));
             (log_findings(pool), protocol, survey.network)
         }
@@ -53,6 +55,7 @@ pub(in crate::cli) fn configuration_for(
             }
             let network = Network::of_silent_cluster(system, &target, &stored, resolver);
             let pool = conclude::pool_of_silent_url(system, &target, &stored);
+            conclude::check_system(&pool).map_err(invalid)?;
             let protocol = ClientProtocol::of_silent_cluster(system, &target);
             (pool, Some(protocol), runtime.block_on(network))
         }
@@ -68,6 +71,7 @@ pub(in crate::cli) fn configuration_for(
     let notes = [
         conclude::describe_moved_ports(&plan),
         plan.describe_refused_networks(&nics),
+        conclude::note_on_stale_port(&plan),
     ];
     for note in notes.into_iter().flatten() {
         info!("{note}");
@@ -119,6 +123,12 @@ impl Updater {
             Ok(pool) => self.plan.pool = log_findings(pool),
             Err(failure) => error!("{failure}"),
         }
+        // The key stays: writes work, and reads work as soon as the nodes have a position.
+        match check_fresh_reads(&survey, &self.plan.pool).await {
+            Ok(None) => {}
+            Ok(Some(doubt)) => warn!("{doubt}"),
+            Err(problem) => error!("{problem}"),
+        }
         self.plan.network.has_private_servers = survey.network.has_private_servers;
         let protocol = ask_protocol(&self.target, &survey).await;
         if let Err(problem) = complete_http(&mut self.plan, protocol) {
@@ -168,7 +178,7 @@ async fn examine(
             None => Ok((survey, None)),
         };
     }
-    let spreads = target.access.reads == Some(Reads::Followers);
+    let spreads = target.access.wants_followers();
     let usual_path = survey.system().leader_path().filter(|_| spreads);
     let pages = match target.path.as_deref().or(usual_path) {
         Some(path) => Some(ask::pages(target, &survey, path, &[]).await),

@@ -110,6 +110,15 @@ fn init_writes_the_rule_for_grpc_and_prints_its_assumption() {
 }
 
 #[test]
+fn fresh_reads_without_a_position_show_the_metadata() {
+    let (file, report) = Nodes::start([0b010, 0]).init(&["--http=8080", "--fresh-reads"]);
+    assert!(
+        file.is_empty() && report.contains("x-raft-last-applied: 1234"),
+        "{report}"
+    );
+}
+
+#[test]
 fn plain_health_of_grpc_is_no_role() {
     let nodes = Nodes::start([0b111, 0b100]);
     for (options, reason) in [

@@ -1,7 +1,6 @@
 //! `--http` of `lb init` and `lb run URL`.
 
 use std::io::{BufRead as _, BufReader};
-use std::net::TcpStream;
 use std::sync::mpsc::{self, Receiver};
 
 use lb_checks::credentials::crypto_provider;
@@ -84,13 +83,13 @@ pub fn run_init(cluster: &[String], options: &[&str]) -> (String, String) {
 }
 
 #[track_caller]
-fn expect_refusal(cluster: &[String], options: &[&str], reason: &str) {
+pub(super) fn expect_refusal(cluster: &[String], options: &[&str], reason: &str) {
     let (file, report) = run_init(cluster, options);
     assert!(file.is_empty() && report.contains(reason), "{file}{report}");
 }
 
 /// Returns an agent for this URL with `--http`, the port of that option, and that of the reads.
-fn agent_with_http(url: &str) -> (Agent, Port, Port) {
+pub(super) fn agent_with_http(url: &str) -> (Agent, Port, Port) {
     let ((mut agent, read_port), http) = (agent_for(url.to_owned()), Port::new());
     let option = format!("--http={}", http.address.port());
     agent.arguments.push(option);
@@ -98,7 +97,7 @@ fn agent_with_http(url: &str) -> (Agent, Port, Port) {
 }
 
 /// Returns the node that answers a request on an open connection.
-fn ask_node(connection: &mut BufReader<TcpStream>, method: &str) -> usize {
+pub(super) fn ask_node(connection: &mut BufReader<TcpStream>, method: &str) -> usize {
     let request = format!("{method} /id HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n");
     connection.get_mut().write_all(request.as_bytes()).unwrap();
     // The node sends no length, so its answer arrives as a chunk of one byte.

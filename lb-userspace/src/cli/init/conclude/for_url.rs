@@ -13,7 +13,7 @@ use crate::cli::init::ask::{ListUse, Pages, Survey};
 use crate::cli::init::keys::asks_another_program;
 use crate::cli::init::plan::{Offers, PoolPlan, RolePlan};
 use crate::cli::init::server_line::ServerLine;
-use crate::cli::init::target::{Reads, Target};
+use crate::cli::init::target::Target;
 
 /// The pool for a URL, and the lines for the log.
 pub struct UrlPool {
@@ -113,7 +113,7 @@ fn role_of(system: &System, target: &Target, pages: Option<&Pages>) -> RolePlan 
         .and_then(Value::as_str);
     let may_lack_replica_path =
         system.leader_path().is_some() && evidence == Some(Evidence::Raft.word());
-    if may_lack_replica_path && target.access.reads == Some(Reads::Followers) {
+    if may_lack_replica_path && target.access.wants_followers() {
         let statuses = pages.map(Pages::statuses).unwrap_or_default();
         keys.extend(follower_status_key(&follower_statuses(
             &statuses,

@@ -11,7 +11,7 @@ use super::status_page::{Proposal, outline};
 use crate::cli::Failure;
 use crate::cli::init::ask::{Health, Status, Survey};
 use crate::cli::init::plan::RolePlan;
-use crate::cli::init::target::{Reads, Target};
+use crate::cli::init::target::Target;
 
 /// The ways to give `lb` a role.
 const ROLE_FIX: &str = "Let grpc.health.v1 report a service such as kv.Leader that is only SERVING \
@@ -121,7 +121,7 @@ pub(super) fn propose(
     }
     role.comment = quote_answers(health);
     let mut remark = format!("\n{}", describe_assumption(health));
-    if target.access.reads.is_none() {
+    if target.access.reads.is_none() && !target.access.fresh_reads {
         remark += &format!("\n{FOLLOWERS_HINT}");
         let offer =
             "With follower_status = \"NOT_SERVING\", the nodes with that answer get the reads.";
@@ -141,7 +141,7 @@ pub(super) fn propose(
 /// Returns the keys of `role` for a target with a gRPC service.
 pub(super) fn role_of(target: &Target) -> RolePlan {
     let mut keys = target.role_keys();
-    let has_followers = target.access.reads == Some(Reads::Followers);
+    let has_followers = target.access.wants_followers();
     if has_followers {
         keys.insert("follower_status".to_owned(), "NOT_SERVING".into());
     }

@@ -20,7 +20,7 @@ pub const GRPC_READS: &str = "gRPC does not show which calls are reads. So at th
 
 /// What the operator must know if the port of `--http` has no `reads`.
 pub(super) const LEADER_READS: &str = "\nAt the port of --http, the leader also gets the reads, so that no client \
-    misses its own write.\nTo spread them over the followers, add --reads followers.";
+    misses its own write.\nTo spread them over the followers, add --fresh-reads; if they may be stale, add --reads followers.";
 
 /// Returns the advice to add `--http`, if the servers suit it.
 pub(super) fn offer(plan: &Plan, protocol: &ClientProtocol) -> Option<String> {

@@ -4,6 +4,7 @@ mod advice;
 mod findings;
 mod for_file;
 mod for_url;
+mod fresh_reads;
 mod grpc;
 mod http;
 mod status_page;
@@ -11,6 +12,7 @@ mod tls;
 
 pub(super) use for_file::{Host, for_file};
 pub(super) use for_url::{UrlPool, pool_of_silent_url, pool_of_url};
+pub(super) use fresh_reads::{check_positions, check_system, note_on_stale_port};
 pub(super) use grpc::why_wait;
 pub(super) use http::{GRPC_READS, check_http, needs_server_tls, note_on_trusted_cas};
 use lb_config::text::printable_lines;

@@ -182,14 +182,17 @@ fn write_services(file: &mut Writer, plan: &Plan) {
     write_service("write", port, write_route, &write_comment, path.clone());
     write_service("read", port + 1, read_route, &read_comment, path);
     if let Some(port) = plan.pool.access.http {
+        let is_fresh = plan.pool.access.fresh_reads;
         let keys = ServiceKeys {
             mode: Some(Mode::Http),
-            reads: plan.pool.spreads_http_reads().then_some(read_route),
+            reads: (plan.pool.spreads_http_reads()).then_some(Route::ReplicasFirst),
+            fresh_reads: is_fresh.then_some(true),
             tls: port_tls(&plan.pool.access).map(Arc::new),
             server_tls: (plan.pool.has_server_tls).then(|| Arc::new(server_tls(&plan.pool.access))),
             ..ServiceKeys::default()
         };
-        write_service("http", port, write_route, &describe_http(plan), (keys, ""));
+        let route = if is_fresh { Route::Leader } else { write_route };
+        write_service("http", port, route, &describe_http(plan), (keys, ""));
         if plan.pool.offers.read_paths {
             file.offer(&[], &toml! { read_paths = ["/pkg.Service/Get"] });
         }
@@ -221,6 +224,10 @@ fn describe_http(plan: &Plan) -> String {
     let mut comment = match plan.pool.offers.read_paths {
         _ if !plan.pool.spreads_http_reads() => "Each request gets its own server, by the route of the writes. With reads = \"replicas-first\",\n\
                  followers get the reads, which can then miss the client's own write.",
+        true if plan.pool.access.fresh_reads => "Each gRPC call gets its own server. All calls are writes, unless their method is in read_paths.\n\
+                 A follower only gets a read if it has all acknowledged writes.",
+        false if plan.pool.access.fresh_reads => "Each HTTP request gets its own server. GET, HEAD and OPTIONS are reads, unless read_paths or\n\
+                  write_paths decides. A follower only gets a read if it has all acknowledged writes.",
         true => "Each gRPC call gets its own server, by the routes of the two services above. All calls are\n\
                  writes, unless their method is in read_paths.",
         false => "Each HTTP request gets its own server, by the routes of the two services above. GET, HEAD and\n\
