@@ -14,37 +14,57 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-type counter struct{ value int64 }
-
-func (c *counter) get() int64                          { return atomic.LoadInt64(&c.value) }
-func (c *counter) Apply(*raft.Log) interface{}         { return atomic.AddInt64(&c.value, 1) }
-func (c *counter) Snapshot() (raft.FSMSnapshot, error) { return snapshot(c.get()), nil }
-
-func (c *counter) Restore(source io.ReadCloser) error {
-	var value int64
-	_, err := fmt.Fscan(source, &value)
-	atomic.StoreInt64(&c.value, value)
-	return err
-}
-
-type snapshot int64
+// The position is the index of the last write in the value. The library's applied_index can be
+// ahead of the value.
+type snapshot struct{ Position, Value uint64 }
 
 func (s snapshot) Release() {}
 
 func (s snapshot) Persist(sink raft.SnapshotSink) error {
-	if _, err := fmt.Fprint(sink, s); err != nil {
+	if err := json.NewEncoder(sink).Encode(s); err != nil {
 		return err
 	}
 	return sink.Close()
 }
 
-func start(own string, hosts []string, state *counter) (*raft.Raft, error) {
+// Only one goroutine of the library changes the state.
+type counter struct{ state atomic.Value }
+
+func (c *counter) get() snapshot {
+	state, _ := c.state.Load().(snapshot)
+	return state
+}
+
+// The data never goes back, even if the library loads an old snapshot and repeats the log.
+func (c *counter) advance(next snapshot) {
+	if next.Position > c.get().Position {
+		c.state.Store(next)
+	}
+}
+
+func (c *counter) Apply(entry *raft.Log) interface{} {
+	c.advance(snapshot{entry.Index, c.get().Value + 1})
+	return nil
+}
+
+func (c *counter) Snapshot() (raft.FSMSnapshot, error) { return c.get(), nil }
+
+func (c *counter) Restore(source io.ReadCloser) error {
+	var state snapshot
+	if err := json.NewDecoder(source).Decode(&state); err != nil {
+		return err
+	}
+	c.advance(state)
+	return nil
+}
+
+func start(own string, hosts []string, state *counter, leads chan<- bool) (*raft.Raft, error) {
 	transport, err := raft.NewTCPTransport(own+":4321", nil, 3, time.Second, os.Stderr)
 	if err != nil {
 		return nil, err
 	}
 	config, store := raft.DefaultConfig(), raft.NewInmemStore()
-	config.LocalID = raft.ServerID(own)
+	config.LocalID, config.NotifyCh = raft.ServerID(own), leads
 	var members raft.Configuration
 	for _, host := range hosts {
 		server := raft.Server{ID: raft.ServerID(host), Address: raft.ServerAddress(host + ":4321")}
@@ -58,22 +78,40 @@ func start(own string, hosts []string, state *counter) (*raft.Raft, error) {
 }
 
 func main() {
-	own, state := os.Args[1], &counter{}
-	node, err := start(own, os.Args[2:], state)
+	own, state, leads := os.Args[1], &counter{}, make(chan bool, 64)
+	node, err := start(own, os.Args[2:], state, leads)
 	if err != nil {
 		log.Fatal(err)
 	}
+	// A new leader may lack acknowledged writes until it has applied an entry of its own term.
+	var readyTerm atomic.Value
+	go func() {
+		for isLeader := range leads {
+			if term := node.Stats()["term"]; isLeader && node.Barrier(0).Error() == nil {
+				readyTerm.Store(term)
+			}
+		}
+	}()
 	http.HandleFunc("/stats", func(out http.ResponseWriter, _ *http.Request) {
-		json.NewEncoder(out).Encode(node.Stats())
+		stats := node.Stats()
+		if stats["state"] != "Leader" || readyTerm.Load() == stats["term"] {
+			out.Header().Set("X-Raft-Last-Applied", fmt.Sprint(state.get().Position))
+		}
+		json.NewEncoder(out).Encode(stats)
 	})
 	http.HandleFunc("/counter", func(out http.ResponseWriter, request *http.Request) {
 		if request.Method == http.MethodPost {
+			// lb repeats a write after the status 421, so that write must be in no log.
+			if node.State() != raft.Leader {
+				http.Error(out, "not the leader", http.StatusMisdirectedRequest)
+				return
+			}
 			if err := node.Apply(nil, time.Second).Error(); err != nil {
 				http.Error(out, err.Error(), http.StatusServiceUnavailable)
 				return
 			}
 		}
-		json.NewEncoder(out).Encode(map[string]interface{}{"node": own, "value": state.get()})
+		json.NewEncoder(out).Encode(map[string]interface{}{"node": own, "value": state.get().Value})
 	})
 	log.Fatal(http.ListenAndServe(own+":8081", nil))
 }

@@ -11,6 +11,7 @@ use lb_tests::balancer::Balancer;
 use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::{binaries, privilege, privileged};
 
+use super::own_service::shorten_log_of_pysyncobj;
 use super::servers::{NodeFailure, Servers, directory_of};
 use super::systems::retry;
 
@@ -61,7 +62,7 @@ fn one_channel_spreads_its_reads_and_follows_the_leader() {
         return;
     }
     let lab = Lab::new(&Spec::for_test(3)).unwrap();
-    let mut servers = Servers::start(&lab, "grpc").unwrap();
+    let mut servers = Servers::start_after(&lab, "grpc", shorten_log_of_pysyncobj).unwrap();
     let file = retry(ELECTION_TIMEOUT, || write_file(&lab));
     let file = file.unwrap_or_else(|error| panic!("{error:#}\n{}", servers.logs()));
     let mut balancer = Balancer::with_configuration(&lab, &file).unwrap();
@@ -96,8 +97,21 @@ fn one_channel_spreads_its_reads_and_follows_the_leader() {
     servers.fail_node(&lab, first, NodeFailure::Kill).unwrap();
     nodes.remove(&first);
     expect_leader(&nodes);
+    // The node has lost its data, and gets the position with a snapshot.
+    servers.start_node(&lab, first).unwrap();
+    nodes.insert(first);
+    expect_leader(&nodes);
 
     let output = client.output();
+    let lines = output.split_inclusive('\n').filter(|it| it.ends_with('\n'));
+    let mut written = 0;
+    for line in lines {
+        if let [Some((_, value))] = answers(line, "Add")[..] {
+            written = value;
+        } else if let [Some((_, value))] = answers(line, "Get")[..] {
+            assert!(value >= written, "a stale read: {line}{output}");
+        }
+    }
     assert!(!answers(&output, "Get").contains(&None), "{output}");
     // Only the write that was running in the crash can fail, and no write is applied twice.
     let writes = answers(&output, "Add");

@@ -29,6 +29,8 @@ struct Program {
     read_path: &'static str,
     /// Returns true if this node has sent the answer to a read.
     is_from: fn(&Json, usize) -> bool,
+    /// True for a counter whose README has `--fresh-reads`.
+    has_fresh_reads: bool,
 }
 
 impl Program {
@@ -52,8 +54,14 @@ impl Program {
                 ensure!(is_spread, "n{leader} leads, and {readers:?} are in use");
                 Ok(leader)
             };
-            retry(ELECTION_TIMEOUT, uses_nodes)
-                .unwrap_or_else(|error| panic!("{error:#}\n{file}\n{}", balancer.output()))
+            let leader = retry(ELECTION_TIMEOUT, uses_nodes).and_then(|leader| {
+                if self.has_fresh_reads {
+                    let followers = &nodes - &[leader].into();
+                    lab.nat_client().enter(|| expect_fresh_reads(&followers))?;
+                }
+                Ok(leader)
+            });
+            leader.unwrap_or_else(|error| panic!("{error:#}\n{file}\n{}", balancer.output()))
         };
 
         let first = expect_leader(None);
@@ -64,15 +72,25 @@ impl Program {
         let second = expect_leader(None);
         servers.fail_node(&lab, second, NodeFailure::Kill).unwrap();
         expect_leader(Some(second));
+        if self.has_fresh_reads {
+            // The node has lost its data, and gets the position with a snapshot.
+            servers.start_node(&lab, second).unwrap();
+            expect_leader(None);
+        }
         assert!(balancer.terminate().unwrap().success());
     }
 
     /// Runs the README's `lb init`, which must write the table `role` that the README shows.
     fn init(&self, lab: &Lab) -> Result<String> {
         let readme = fs::read_to_string(directory_of(self.example).join("README.md"))?;
-        let url = readme.split(' ').find(|word| word.starts_with("raft://"));
+        let line = readme
+            .lines()
+            .find_map(|line| line.strip_prefix("lb init "));
+        let words = line.context("no lb init")?.split(' ');
         let mut command = Command::new(binaries::find("lb")?);
-        command.args(["init", url.context("no URL")?]);
+        command
+            .arg("init")
+            .args(words.take_while(|word| *word != ">"));
         let output = lab.balancer().enter(|| command.output())?;
         ensure!(
             output.status.success(),
@@ -119,15 +137,59 @@ fn increment(service: SocketAddr) -> Result<String> {
     Ok(answer.json()["node"].to_string())
 }
 
+/// Checks at the port of `--http` that each of the `followers` gets a read after a write.
+///
+/// # Panics
+/// A read misses a write.
+fn expect_fresh_reads(followers: &BTreeSet<usize>) -> Result<()> {
+    let request = |method| -> Result<Json> {
+        let mut connection = Connection::open((address::BALANCER, 8080), REQUEST_TIMEOUT)?;
+        let answer = connection.request(method, "/counter", None)?;
+        ensure!(answer.status == 200, "{answer:?}");
+        Ok(answer.json())
+    };
+    let read_after = |write: &Json| -> Result<Option<usize>> {
+        let read = request("GET")?;
+        let is_fresh = read["value"].as_u64() >= write["value"].as_u64();
+        assert!(is_fresh, "{read} after {write}");
+        Ok((1..=3).find(|&id| is_from_counter(&read, id)))
+    };
+    let mut write = Json::Null;
+    for _ in 0..20 {
+        write = retry(ELECTION_TIMEOUT, || request("POST"))?;
+        retry(ELECTION_TIMEOUT, || read_after(&write))?;
+    }
+    let mut readers = BTreeSet::new();
+    retry(ELECTION_TIMEOUT, || {
+        readers.extend(read_after(&write)?);
+        ensure!(readers.is_superset(followers), "only {readers:?} get reads");
+        Ok(())
+    })
+}
+
+/// Replaces a text in a file of the example's copy.
+fn replace_in(file: &Path, old: &str, new: &str) -> Result<()> {
+    let text = fs::read_to_string(file)?;
+    ensure!(text.contains(old), "{} lacks {old}", file.display());
+    Ok(fs::write(file, text.replace(old, new))?)
+}
+
+/// Makes a counter on PySyncObj take a snapshot after a few writes.
+pub(super) fn shorten_log_of_pysyncobj(directory: &Path) -> Result<()> {
+    let settings = "SyncObjConf(logCompactionMinEntries=5, ";
+    replace_in(&directory.join("counter.py"), "SyncObjConf(", settings)
+}
+
 #[test]
 fn pysyncobj_is_followed_through_a_partition_and_a_crash() {
     let program = Program {
         example: "pysyncobj",
         requirements: &["/usr/lib/python3/dist-packages/pysyncobj/__init__.py"],
-        build: |_| Ok(()),
+        build: shorten_log_of_pysyncobj,
         ask_leader: increment,
         read_path: "/counter",
         is_from: is_from_counter,
+        has_fresh_reads: true,
     };
     program.expect_failovers();
 }
@@ -143,6 +205,10 @@ mod raft_programs {
     const KVSTORE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/ezraft/bin/kvstore");
 
     fn build_counter(directory: &Path) -> Result<()> {
+        let snapshots = "config.SnapshotThreshold, config.TrailingLogs = 5, 1
+            config.SnapshotInterval = 20 * time.Millisecond
+            var members";
+        replace_in(&directory.join("counter.go"), "var members", snapshots)?;
         let mut go = Command::new("go");
         go.args(["build", "counter.go"]).current_dir(directory);
         go.envs([("GO111MODULE", "off"), ("GOPATH", "/usr/share/gocode")]);
@@ -163,6 +229,7 @@ mod raft_programs {
             ask_leader: increment,
             read_path: "/counter",
             is_from: is_from_counter,
+            has_fresh_reads: true,
         };
         program.expect_failovers();
     }
@@ -183,6 +250,7 @@ mod raft_programs {
             ask_leader: ask_master,
             read_path: "/cluster/status",
             is_from: |status, node| !names(&status["Peers"], node),
+            has_fresh_reads: false,
         };
         program.expect_failovers();
     }
@@ -216,6 +284,7 @@ mod raft_programs {
             ask_leader: write_to_store,
             read_path: "/api/metrics",
             is_from: |metrics, node| names(sender_of(metrics), node),
+            has_fresh_reads: false,
         };
         program.expect_failovers();
     }
