@@ -103,7 +103,7 @@ fn the_tour_passes_and_leaves_nothing_behind() {
     println!("{output}");
     assert_eq!(code, Some(0), "{output}");
     assert!(!output.contains("FAIL"));
-    assert_eq!(output.matches("PASS").count(), 9);
+    assert_eq!(output.matches("PASS").count(), 10);
     assert_eq!(remaining_parts(), Vec::<String>::new());
 }
 
@@ -196,7 +196,7 @@ mod variants {
         let code = tour.wait();
         let output = tour.output();
         assert_eq!(code, Some(0), "{output}");
-        assert_eq!(output.matches("PASS").count(), 9);
+        assert_eq!(output.matches("PASS").count(), 10);
         assert!(
             output.contains("lb runs as a proxy on loopback"),
             "{output}"

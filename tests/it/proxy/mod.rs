@@ -1,6 +1,7 @@
 //! What only the proxy does. The tests that it shares with the kernel are in the folders of their
 //! features: see `test_each_data_path`.
 
+mod fresh_reads;
 mod http;
 mod modes;
 mod paths;

@@ -1,6 +1,7 @@
 //! Clients that record the results of their requests.
 //!
 //! - [`writes`]: continuous writes, with a record of each acknowledgement.
+//! - [`read_back`]: a write, and then a read of it from a node's own data.
 //! - [`connections`]: many short connections, counted by the node that answers.
 //! - [`bulk`]: data to an echo server and back, with a comparison.
 //! - [`leader_probe`]: requests to the write service, to find nodes that answer although another
@@ -19,6 +20,7 @@ pub mod connections;
 pub mod leader_probe;
 mod lease;
 pub mod ping;
+pub mod read_back;
 pub mod sampling;
 pub mod steady_load;
 pub mod writes;

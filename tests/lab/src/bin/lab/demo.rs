@@ -217,6 +217,7 @@ pool = "{POOL}"
 mode = "http"
 route = "leader"
 reads = "replicas-first"
+fresh_reads = true
 {WRITE_QUEUE}
 "#
     )

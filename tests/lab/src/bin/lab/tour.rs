@@ -1,6 +1,7 @@
 //! `lab tour`: demonstrates and checks the features of `lb` in several steps.
 
 mod connections;
+mod fresh_reads;
 mod repetition;
 mod transfer;
 
@@ -65,6 +66,7 @@ pub fn tour() -> Result<Outcome> {
         demo,
         killed_node: None,
         kills: 0,
+        fresh_keys: 0,
         failed_steps: 0,
     };
     tour.step("writes reach the leader", |tour| {
@@ -87,6 +89,9 @@ pub fn tour() -> Result<Outcome> {
     tour.step("one HTTP connection outlasts a transfer", |tour| {
         tour.repeat(Disturbance::SecondLeaderLosesRole, Tour::transfer)
     })?;
+    tour.step("reads at the followers miss no write", |tour| {
+        tour.repeat(Disturbance::AnyChange, Tour::read_own_writes)
+    })?;
     tour.step("lb counts all connections", Tour::stats)?;
     tour.finish()
 }
@@ -96,6 +101,8 @@ struct Tour {
     /// The node that was killed, until it is restarted.
     killed_node: Option<usize>,
     kills: usize,
+    /// The number of keys that were written for fresh reads.
+    fresh_keys: usize,
     failed_steps: usize,
 }
 
