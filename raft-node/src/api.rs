@@ -22,7 +22,7 @@
 //! Every answer has the headers `X-Raft-Node`, `X-Raft-Role` and `X-Raft-Term`.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::extract::{DefaultBodyLimit, Path, Query, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
@@ -31,9 +31,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
+use nix::time::ClockId;
 use openraft::async_runtime::WatchReceiver;
 use serde::Deserialize;
 use serde_json::json;
+use tokio::sync::Mutex;
 
 use crate::config::raw::Consistency;
 use crate::kv::{Command, Outcome};
@@ -198,11 +200,25 @@ async fn read(
                 GetError::NoLease | GetError::Removed => ApiError::not_leader(&node),
                 GetError::ReadIndex(error) => ApiError::unavailable("no_leader", error),
             })?;
+        if let Some(cost) = node.settings.read_cost {
+            // On the runtime's own threads, or on many others, this would delay the heartbeats.
+            static TURN: Mutex<()> = Mutex::const_new(());
+            let _turn = TURN.lock().await;
+            let _ = tokio::task::spawn_blocking(move || use_cpu_time(cost)).await;
+        }
         let value =
             value.ok_or_else(|| ApiError::not_found("no_such_key", "there is no such key"))?;
         Ok(json!({"key": key, "value": value, "node": node.id()}))
     };
     count_and_respond(&node, "get", operation.await)
+}
+
+/// Uses the thread's own clock, because the time of day also passes while the thread waits for a CPU.
+fn use_cpu_time(cost: Duration) -> nix::Result<()> {
+    let now = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from);
+    let end = now()? + cost;
+    while now()? < end {}
+    Ok(())
 }
 
 async fn whoami(State(node): State<Arc<Node>>) -> Json<serde_json::Value> {

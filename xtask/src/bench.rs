@@ -32,8 +32,11 @@ const DATABASE_PACKAGES: [&str; 3] = ["postgresql", "pgbouncer", "redis-server"]
 pub fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let privileges = Privileges::get(Need::Lab)?;
     let is_comparison = |bench: &Bench| {
-        use Bench::{Cluster, Databases, E2e, Failover, Fleet};
-        matches!(bench, E2e | Databases | Fleet | Cluster | Failover)
+        use Bench::{Cluster, Databases, E2e, Failover, Fleet, FreshReads};
+        matches!(
+            bench,
+            E2e | Databases | Fleet | Cluster | Failover | FreshReads
+        )
     };
     let needs_other_programs = options.benches().iter().any(is_comparison);
     let purpose = match needs_other_programs {

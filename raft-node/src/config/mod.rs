@@ -32,6 +32,8 @@ pub struct Settings {
     pub write_timeout: Duration,
     /// How long the node continues to serve after SIGTERM.
     pub drain: Duration,
+    /// The CPU time that each read uses up.
+    pub read_cost: Option<Duration>,
 }
 
 impl Settings {
@@ -60,6 +62,7 @@ impl Settings {
             raft: check_raft(args)?,
             write_timeout: args.write_timeout,
             drain: args.drain,
+            read_cost: args.read_cost,
         })
     }
 

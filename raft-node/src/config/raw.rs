@@ -88,6 +88,10 @@ pub struct ServeArgs {
     /// probes
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = humantime::parse_duration)]
     pub drain: Duration,
+    /// For benchmarks: the CPU time that each read uses up, like an expensive query; such reads
+    /// run one at a time
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub read_cost: Option<Duration>,
     /// Format of the log on stderr; RUST_LOG selects the messages
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,

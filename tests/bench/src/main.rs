@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Parser, ValueEnum};
+use lb_bench::failover::http::fresh_reads;
 use lb_bench::options::{Bench, Options};
 use lb_bench::report::Row;
 use lb_bench::{
@@ -66,6 +67,7 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
         Bench::Cluster => cluster::run(effort),
         Bench::Stalls => stalls::run(effort),
         Bench::Replication => replication::run(effort),
+        Bench::FreshReads => fresh_reads::run(effort),
         Bench::Failover if let Some(scenarios) = &options.grpc => {
             failover::http::run_grpc(effort, scenarios)
         }
@@ -139,6 +141,7 @@ fn run(cli: &Cli) -> Result<()> {
             row.name.ends_with(": lost") && row.max > 0.0
                 || failover::pools::shows_harm(row)
                 || failover::http::shows_harm(row)
+                || fresh_reads::shows_harm(row)
         };
         if let Some(Row {
             name, path, max, ..
@@ -240,7 +243,7 @@ impl Figure {
                 let title = "million packets per second on one core".to_owned();
                 ("veth".to_owned(), title, plot::Label::Name)
             }
-            Bench::Fleet | Bench::Large | Bench::Replication => return None,
+            Bench::Fleet | Bench::Large | Bench::Replication | Bench::FreshReads => return None,
             // A figure would show little, because most values are usually zero.
             Bench::Stalls => return None,
             Bench::Cluster if unit == "ms" => return None,

@@ -163,6 +163,8 @@ pub enum Bench {
     Replication,
     /// Duration of a write outage when the leader is lost, compared with HAProxy.
     Failover,
+    /// Stale reads with and without `fresh_reads`, and what that key costs, beside HAProxy.
+    FreshReads,
 }
 
 /// A fault of Patroni's primary.

@@ -293,6 +293,25 @@ fn bench_failover_counts_the_failed_calls_of_grpc_clients() {
     assert!(count(Restart, "ended watches") > 0.0);
 }
 
+#[test]
+fn bench_fresh_reads_counts_stale_reads_and_the_cpu_time_of_the_leader() {
+    use failover::http::fresh_reads;
+    privileged!();
+    if !has_requirements(&["haproxy"]) {
+        return;
+    }
+    let rows = fresh_reads::run(Effort::Smoke).expect("the benchmark runs");
+    let may_be_zero = |row: &Row| row.name == "stale reads" || row.name.contains("added");
+    check_rows(fresh_reads::NAME, &rows, may_be_zero);
+    assert!(!rows.iter().any(fresh_reads::shows_harm), "{rows:#?}");
+    let median = |name: &str, path: &str| {
+        let row = (rows.iter()).find(|row| row.name.ends_with(name) && row.path == path);
+        row.expect(name).median
+    };
+    assert!(median("stale reads", "lb, reads") + median("stale reads", "HAProxy") > 0.0);
+    assert!(median("CPU time per read", "lb, no reads") >= 1.0);
+}
+
 /// Checks that `own_path` and the control have these rows and the rates, with ratios to `baseline`.
 fn check_comparison(
     bench: &str,

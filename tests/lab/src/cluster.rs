@@ -52,6 +52,7 @@ pub struct RaftCluster {
     client: Namespace,
     initial_members: usize,
     snapshot_every: Option<u64>,
+    read_cost: Option<Duration>,
     /// The factor for the nodes' [`TIMERS`].
     slowdown: u32,
 }
@@ -115,6 +116,7 @@ impl RaftCluster {
             client: lab.client().clone(),
             initial_members: lab.nodes().len(),
             snapshot_every: None,
+            read_cost: None,
             slowdown: lab.slowdown,
         }
     }
@@ -137,6 +139,7 @@ impl RaftCluster {
             client: loopback.host().clone(),
             initial_members: count,
             snapshot_every: None,
+            read_cost: None,
             slowdown: 1,
         };
         cluster.ids().try_for_each(|id| cluster.start_node(id))?;
@@ -182,6 +185,9 @@ impl RaftCluster {
         if let Some(entries) = self.snapshot_every {
             command.args(["--snapshot-every", &entries.to_string()]);
         }
+        if let Some(cost) = self.read_cost {
+            command.args(["--read-cost", &format!("{}us", cost.as_micros())]);
+        }
         if self.slowdown > 1 {
             for (option, milliseconds) in TIMERS {
                 command.args([option, &format!("{}ms", milliseconds * self.slowdown)]);
@@ -204,6 +210,11 @@ impl RaftCluster {
             node.process = None;
         }
         self.ids().try_for_each(|id| self.start_node(id))
+    }
+
+    /// Sets the CPU time that each read uses up. Only affects nodes that are started later.
+    pub fn set_read_cost(&mut self, cost: Duration) {
+        self.read_cost = Some(cost);
     }
 
     /// Kills a node with SIGKILL. Its data is kept.

@@ -52,8 +52,7 @@ pub(super) struct Balancers {
 
 impl Balancers {
     /// Does not wait until the balancers serve.
-    pub(super) fn start<C: Cluster>(lab: &Lab) -> Result<Self> {
-        let lb_toml = C::lb_toml(lab)?;
+    pub(super) fn start<C: Cluster>(lab: &Lab, lb_toml: String) -> Result<Self> {
         let mut lb = Balancer::with_configuration(lab, &lb_toml)?;
         lb.use_descriptor_store()?;
         lb.start_process()?;

@@ -2,13 +2,15 @@
 //! client runs twice at the same time: through `lb` in the mode `http`, and through HAProxy.
 //!
 //! `cluster`: what differs between `raft_node`, for HTTP/1, and `etcd`, for gRPC. `balancers`: `lb`
-//! and HAProxy. `client`: the clients. `copies`: finds lost and doubled writes.
+//! and HAProxy. `client`: the clients. `copies`: finds lost and doubled writes. [`fresh_reads`]:
+//! another benchmark with the same nodes and balancers.
 
 mod balancers;
 mod client;
 mod cluster;
 mod copies;
 mod etcd;
+pub mod fresh_reads;
 mod raft_node;
 
 use std::collections::BTreeMap;
@@ -118,7 +120,7 @@ impl<C: Cluster> Testbed<C> {
         let spec = Spec::for_test(NODES.len()).steady_cluster();
         let lab = Lab::new(&spec.without_peer_program())?;
         let cluster = C::start(&lab)?;
-        let balancers = Balancers::start::<C>(&lab)?;
+        let balancers = Balancers::start::<C>(&lab, C::lb_toml(&lab)?)?;
         let mut clients = Vec::new();
         for library in C::LIBRARIES {
             for way in Way::BOTH {
