@@ -156,6 +156,7 @@ impl Status {
         concerns.extend(pools().flat_map(impaired_servers));
         let unlisted = self.pools.iter().filter(|pool| !pool.servers.is_empty());
         concerns.extend(unlisted.filter_map(unlisted_pods));
+        concerns.extend(pools().filter_map(unlisted_members));
         // These warnings stay for long, and must not hide what has just happened.
         concerns.extend(
             self.host_concerns
@@ -485,6 +486,20 @@ fn unlisted_pods(pool: &PoolStatus) -> Option<Concern> {
     let summary = sentence(&format!("the pods of {} are unknown: {problem}", pool.name));
     let effect = "Its last known servers stay in use, and are still checked.";
     Some(important_concern(summary, effect, PODS))
+}
+
+/// Returns a message if a cluster works, but does not list its members. In an outage, the missing
+/// list is only a consequence.
+fn unlisted_members(pool: &PoolStatus) -> Option<Concern> {
+    let problem = pool.members_problem.as_ref()?;
+    let works = match pool.has_roles {
+        true => pool.leader.is_some(),
+        false => pool.servers.iter().all(|it| it.state == ServerState::Up),
+    };
+    let summary = format!("the members of {} cannot be listed: {problem}", pool.name);
+    let fix = "Its known servers stay in use, but lb may miss a new one, even if it leads. \
+               Check `discover` of the pool, and that the servers allow this request.";
+    works.then(|| important_concern(sentence(&summary), fix, "guides/clusters.md#members"))
 }
 
 /// Returns messages about servers that are UP, but get no connections or too few.

@@ -386,6 +386,9 @@ pub struct PoolStatus {
     /// Source and age of the cluster's member list, or why there is none. `None`: the servers are
     /// from the configuration file.
     pub members: Option<String>,
+    /// Why the last request for the member list has failed, or its answer is incomplete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub members_problem: Option<String>,
     /// Why the pods of the pool's Kubernetes Service are unknown, or cannot be used.
     pub pods_problem: Option<String>,
     /// What the agent has stored about the cluster. `None`: the pool has no roles and no identity.
@@ -593,9 +596,10 @@ pub struct ServiceStats {
     pub listen: SocketAddr,
     /// Accepted connections.
     pub connections: u64,
-    /// Rejected connections, for example without a target, a source port or space in a table.
+    /// Rejected connections, for example without a target, a source port or space in a table, or by
+    /// the queue.
     pub refused: u64,
-    /// Rejected connections by verdict reason.
+    /// Rejected connections by verdict reason, without those of the queue.
     pub refusals: BTreeMap<String, u64>,
     /// Connections that were retried on another server, because a server refused them or did not
     /// answer.

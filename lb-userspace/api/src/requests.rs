@@ -51,6 +51,9 @@ pub struct RequestCounts {
     pub repeats: u64,
     /// For a service: answers of `lb` itself. For a server: requests that got no answer from it.
     pub errors: u64,
+    /// Requests that count as failed, as in `last_minute`.
+    #[serde(default)]
+    pub failed: u64,
 }
 
 impl RequestCounts {
@@ -80,6 +83,7 @@ impl AddAssign for RequestCounts {
         self.waits += other.waits;
         self.repeats += other.repeats;
         self.errors += other.errors;
+        self.failed += other.failed;
     }
 }
 

@@ -238,6 +238,7 @@ pub fn status() -> Status {
         pools: vec![PoolStatus {
             members: None,
             note: None,
+            members_problem: None,
             pods_problem: None,
             knowledge: None,
             has_outdated_file: false,

@@ -158,6 +158,7 @@ fn all_views_count_the_requests_of_one_service() {
         status_5xx: 1,
         repeats: 1,
         errors: 1,
+        failed: 1,
         ..RequestCounts::default()
     };
     assert_eq!(

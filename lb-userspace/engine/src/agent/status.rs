@@ -376,6 +376,9 @@ impl Agent {
             note: pool.note(),
             read_note: pool.read_note().filter(|_| has_read_service),
             members: self.member_list_status(pool, now),
+            members_problem: (self.config.pools.get(&pool.name))
+                .and_then(|it| it.discover.as_ref().and(pool.discovery.error()))
+                .map(str::to_owned),
             pods_problem: None,
             knowledge: pool.knowledge(self.unix_ms(now)),
             has_outdated_file: pool.has_outdated_file(),

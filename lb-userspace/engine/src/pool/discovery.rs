@@ -141,6 +141,11 @@ impl Discovery {
         is_changed
     }
 
+    /// Returns the error of the last request.
+    pub fn error(&self) -> Option<&str> {
+        self.error.as_deref()
+    }
+
     /// Describes the source and age of the list, or the error, for `lb status`.
     pub fn describe(&self, now: Instant) -> String {
         let listed = self.last_list.as_ref().map(|(server, at)| {

@@ -91,6 +91,7 @@ impl RequestCounters {
     pub fn read(&self) -> RequestCounts {
         let [status_1xx, status_2xx, status_3xx, status_4xx, status_5xx] =
             self.classes.each_ref().map(read);
+        let causes = self.failures.get().into_iter().flat_map(|it| it.iter());
         RequestCounts {
             total: read(&self.requests),
             status_1xx,
@@ -101,6 +102,7 @@ impl RequestCounters {
             waits: read(&self.waits),
             repeats: read(&self.repeats),
             errors: read(&self.errors),
+            failed: causes.map(|(_, count)| read(count)).sum(),
         }
     }
 

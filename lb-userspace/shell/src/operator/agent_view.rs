@@ -376,6 +376,7 @@ impl AgentView {
         let load_meter = self.resources.load_meter.lock();
         let client_meter = self.resources.client_meter.lock();
         let requests = self.resources.paths.proxy.http().counts();
+        let queues = self.resources.paths.queues.status();
         let services = self.agent.config().listening_services().map(|service| {
             let Service { name, listen, .. } = service;
             let mut stats = ServiceStats {
@@ -401,6 +402,10 @@ impl AgentView {
                     stats.refused += refused;
                     stats.refusals.insert(reason.name().to_owned(), refused);
                 }
+            }
+            // In the mode `http`, the queue has requests, whose connections stay open.
+            if service.mode != Mode::Http {
+                stats.refused += queues.get(listen).map_or(0, |queue| queue.rejected);
             }
             stats
         });
