@@ -192,11 +192,17 @@ impl Browser {
 
     /// Presses and releases a key, with a name as in `KeyboardEvent.key`: `Tab` or `Enter`.
     pub fn press_key(&mut self, key: &str) -> Result<()> {
+        self.hold_key(key, 0)
+    }
+
+    /// Same as [`press_key`](Self::press_key), but the key repeats before it is released.
+    pub fn hold_key(&mut self, key: &str, repeats: usize) -> Result<()> {
         let text = if key == "Enter" { "\r" } else { "" };
-        for kind in ["keyDown", "keyUp"] {
+        let presses = (0..=repeats).map(|count| ("keyDown", count > 0));
+        for (kind, is_repeat) in presses.chain([("keyUp", false)]) {
             let event = json!({
-                "type": kind, "key": key, "code": key, "text": text,
-                "windowsVirtualKeyCode": match key { "Tab" => 9, "Enter" => 13, _ => 0 },
+                "type": kind, "key": key, "code": key, "text": text, "autoRepeat": is_repeat,
+                "windowsVirtualKeyCode": match key { "Tab" => 9, "Enter" => 13, "Escape" => 27, _ => 0 },
             });
             self.call("Input.dispatchKeyEvent", event)?;
         }
@@ -209,9 +215,14 @@ impl Browser {
         Ok(())
     }
 
+    /// Hides the scrollbars, from the next time that the page is drawn.
+    pub fn hide_scrollbars(&mut self) -> Result<()> {
+        self.call("Emulation.setScrollbarsHidden", json!({ "hidden": true }))?;
+        Ok(())
+    }
+
     /// Returns a screenshot of the window in WebP format.
     pub fn screenshot(&mut self) -> Result<Vec<u8>> {
-        self.call("Emulation.setScrollbarsHidden", json!({ "hidden": true }))?;
         let format = json!({ "format": "webp", "quality": 90 });
         let screenshot = self.call("Page.captureScreenshot", format)?;
         let screenshot = screenshot["data"]

@@ -13,6 +13,7 @@ use lb_tests::browser::{Browser, ColorScheme};
 use lb_tests::cluster::{API_PORT, HEALTH_PORT, RaftCluster};
 use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::traffic::steady_load::SteadyLoad;
+use lb_tests::traffic::writes::{Plan, WriteStream};
 use lb_tests::wait::{interruption, pause};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
@@ -20,12 +21,14 @@ const README: &str = include_str!("../../../README.md");
 /// The ports of the README's services.
 const WRITE_PORT: u16 = 5000;
 const READ_PORT: u16 = 5001;
+/// The port of the README's `--http`.
+const HTTP_PORT: u16 = 8080;
 const NODES: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Time with traffic before the first screenshot. It fills the charts, which show five minutes.
 const WARM_UP: Duration = Duration::from_mins(5);
-/// Time between the loss of the quorum and the next screenshots.
-const OUTAGE_TIME: Duration = Duration::from_secs(8);
+/// Time between the loss of the quorum and the next screenshots. Requests wait for 10 s.
+const OUTAGE_TIME: Duration = Duration::from_secs(15);
 
 /// Takes screenshots of the web page, in normal operation and during an outage.
 #[derive(Parser)]
@@ -66,7 +69,14 @@ fn run(directory: &Path) -> Result<()> {
     let clients = [
         SteadyLoad::start(lab.client(), (address::BALANCER, READ_PORT), 2),
         SteadyLoad::start(lab.client(), (address::BALANCER, WRITE_PORT), 1),
+        SteadyLoad::start(lab.client(), (address::BALANCER, HTTP_PORT), 1),
     ];
+    let plan = Plan {
+        duration_max: 2 * WARM_UP,
+        timeout: TIMEOUT,
+        ..Plan::steady("page")
+    };
+    let _writes = WriteStream::start(lab.client(), (address::BALANCER, HTTP_PORT), &plan);
     pause(WARM_UP / 2);
     check_load(&clients)?;
     // Cause a failover, so that the charts and the timeline have an event.
@@ -110,7 +120,7 @@ fn run(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the README's configuration, with the addresses of the lab's nodes.
+/// Returns the README's configuration, with the addresses of the lab's nodes and a port for HTTP.
 fn file_of_readme() -> Result<String> {
     let (_, rest) = README
         .split_once("```toml\n")
@@ -123,7 +133,10 @@ fn file_of_readme() -> Result<String> {
         let server = format!(r#"{{ name = "n{id}", address = "{address}:{API_PORT}" }}"#);
         file = file.replace(&format!(r#""n{id}:{API_PORT}""#), &server);
     }
-    Ok(file)
+    let http = r#"pool = "kv", route = "leader", mode = "http", reads = "replicas-first""#;
+    Ok(format!(
+        "{file}http = {{ listen = \"*:{HTTP_PORT}\", {http} }}\n"
+    ))
 }
 
 /// Checks that all clients still connect. This also keeps them running: a `SteadyLoad` stops by
@@ -142,10 +155,11 @@ fn take_screenshots(
     scene: &str,
     schemes: [ColorScheme; 2],
 ) -> Result<()> {
-    let sizes = [("wide", 1280, 900), ("narrow", 360, 780)];
+    let sizes = [("wide", 1280, 1290), ("narrow", 360, 780)];
     for ((name, width, height), scheme) in sizes.into_iter().zip(schemes) {
         browser.resize(width, height)?;
         browser.set_color_scheme(scheme)?;
+        browser.hide_scrollbars()?;
         // The page is redrawn with the next update.
         pause(Duration::from_secs(2));
         let file = directory.join(format!("{scene}-{name}.webp"));

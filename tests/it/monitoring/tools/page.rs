@@ -1,7 +1,9 @@
 //! Tests the web page in a browser.
 
 mod changes;
+mod cluster;
 mod manual;
+mod requests;
 mod states;
 
 use std::fmt::Write as _;
@@ -55,7 +57,7 @@ fn the_page_shows_a_new_leader_and_a_lost_agent() {
     println!("the page showed the new leader {lags:?} after `lb status`");
     // A resolved problem remains visible for some time.
     let shows_solved_problem = "document.getElementById('headline').textContent === 'No problems.' \
-        && /^Solved problem, reported (just now|\\d+ min ago): (pool|server) kv/.test(document.getElementById('over').innerText)";
+        && /^Last problem, reported (just now|\\d+ min ago): (pool|server) kv/.test(document.getElementById('over').innerText)";
     browser
         .wait_until(WAIT_TIMEOUT, shows_solved_problem)
         .unwrap();
@@ -302,6 +304,15 @@ fn a_thousand_servers_can_be_searched_and_their_output_is_escaped() {
     assert_eq!(page_site.text("#found"), "1 of 1,002 servers");
     assert_eq!(page_site.number(ROW_COUNT), 1);
     assert_eq!(page_site.text(".servers tbody button"), "s0777");
+    // Only the service `odd` has port 2.
+    page_site.search(&format!("{}:2", address::VIP));
+    assert_eq!(page_site.text("#found"), "0 of 1,002 servers");
+    let services = "[...document.querySelectorAll('.services [data-slot=name]')] \
+        .filter((name) => name.checkVisibility()).map((name) => name.textContent).join()";
+    page_site.wait_until(&format!("{services} === 'odd'"));
+    page_site.search(&format!("{}:1", address::VIP));
+    assert_eq!(page_site.text(".servers tbody button"), "good");
+    page_site.wait_until(&format!("{services} === 'few'"));
     page_site.search("");
     page_site
         .browser
@@ -451,6 +462,9 @@ fn the_chart_only_marks_a_change_to_another_leader_and_the_event_list_scrolls() 
     browser.press_key("?").unwrap();
     let help_is_open = "document.getElementById('help').open";
     browser.wait_until(WAIT_TIMEOUT, help_is_open).unwrap();
+    browser.press_key("Enter").unwrap();
+    let help_is_closed = format!("!{help_is_open}");
+    browser.wait_until(WAIT_TIMEOUT, &help_is_closed).unwrap();
     assert_eq!(browser.take_errors(), [""; 0]);
 }
 

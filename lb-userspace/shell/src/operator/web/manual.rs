@@ -12,7 +12,6 @@ use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd, html};
 
 use super::AppState;
 use super::page::CONTENT_SECURITY_POLICY;
-use crate::operator::admin::routes::ApiError;
 
 /// The path of each page and picture in the repository, and its content.
 type Pages = &'static [(&'static str, &'static [u8])];
@@ -45,30 +44,33 @@ pub(super) fn routes() -> Router<AppState> {
         .route("/manual/{*page}", get(page))
 }
 
-async fn page(Path(name): Path<String>) -> Result<Response, ApiError> {
+async fn page(Path(name): Path<String>) -> Response {
     let found = pages().iter().find(|(path, _)| name_of(path) == name);
-    let &(path, content) = found.ok_or_else(|| {
-        let reason = "the manual has no such page; it begins at /manual/README.md".to_owned();
-        ApiError(StatusCode::NOT_FOUND, reason)
-    })?;
     let headers = |kind, policy| {
         [
             (header::CONTENT_TYPE, kind),
             (header::CONTENT_SECURITY_POLICY, policy),
         ]
     };
-    Ok(match path.rsplit('.').next() {
+    let html_headers = headers("text/html; charset=utf-8", CONTENT_SECURITY_POLICY);
+    let Some(&(path, content)) = found else {
+        let path = format!("docs/{name}");
+        let text = format!(
+            "# No such page\nThe manual of this release has no page with this address.\n\
+             See [the list of all pages]({}README.md).",
+            url_of_manual(&path)
+        );
+        let html = to_html(&path, &text);
+        return (StatusCode::NOT_FOUND, html_headers, html).into_response();
+    };
+    match path.rsplit('.').next() {
         Some("svg") => (headers("image/svg+xml", PICTURE_POLICY), content).into_response(),
         Some("webp") => (headers("image/webp", PICTURE_POLICY), content).into_response(),
         _ => {
             let html = to_html(path, &String::from_utf8_lossy(content));
-            (
-                headers("text/html; charset=utf-8", CONTENT_SECURITY_POLICY),
-                html,
-            )
-                .into_response()
+            (html_headers, html).into_response()
         }
-    })
+    }
 }
 
 /// Returns the part of a page's URL that follows `/manual/`.

@@ -7,13 +7,10 @@ use axum::routing::get;
 use super::AppState;
 
 /// Path, content type and content of each file.
-const FILES: [(&str, &str, &str); 13] = [
+const FILES: [(&str, &str, &str); 17] = [
     ("/", HTML, include_str!("page/index.html")),
-    (
-        "/page/style.css",
-        "text/css; charset=utf-8",
-        include_str!("page/style.css"),
-    ),
+    ("/page/style.css", STYLE, include_str!("page/style.css")),
+    ("/page/pools.css", STYLE, include_str!("page/pools.css")),
     (
         "/page/icon.svg",
         "image/svg+xml",
@@ -29,12 +26,20 @@ const FILES: [(&str, &str, &str); 13] = [
     ("/page/keys.js", SCRIPT, include_str!("page/keys.js")),
     ("/page/text.js", SCRIPT, include_str!("page/text.js")),
     (
-        "/page/manual.css",
-        "text/css; charset=utf-8",
-        include_str!("page/manual.css"),
+        "/page/services.js",
+        SCRIPT,
+        include_str!("page/services.js"),
     ),
+    (
+        "/page/requests.js",
+        SCRIPT,
+        include_str!("page/requests.js"),
+    ),
+    ("/page/excerpt.js", SCRIPT, include_str!("page/excerpt.js")),
+    ("/page/manual.css", STYLE, include_str!("page/manual.css")),
 ];
 const HTML: &str = "text/html; charset=utf-8";
+const STYLE: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Content security policy of the page: it can only load files from this server and send requests

@@ -124,9 +124,9 @@ async fn every_path_has_its_answer() {
         (
             "/manual/../Cargo.toml",
             "404 Not Found",
-            "/manual/README.md",
+            "href=\"../README.md\">the list",
         ),
-        ("/manual/nothing", "404 Not Found", "/manual/README.md"),
+        ("/manual/nothing", "404 Not Found", "No such page</h1>"),
     ];
     for (path, status, body) in table {
         let answer = send_request(address, &get_request(path)).await;

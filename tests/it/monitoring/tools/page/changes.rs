@@ -46,7 +46,7 @@ fn enter_confirms_a_change_and_a_wrong_token_is_asked_for_again() {
     site.wait_until(IS_CLOSED);
 
     site.ask("ready");
-    site.click("#yes");
+    site.browser.press_key("Enter").unwrap();
     site.wait_for_text(STATE, "UP");
     site.wait_until(IS_CLOSED);
     site.ask("maint");
@@ -62,6 +62,41 @@ fn enter_confirms_a_change_and_a_wrong_token_is_asked_for_again() {
     site.enter("1");
     site.wait_until(IS_CLOSED);
     assert_eq!(site.balancer.lb(&["clear"]).unwrap(), "nothing to clear\n");
+}
+
+#[test]
+fn the_keyboard_cancels_a_change_and_a_held_key_confirms_none() {
+    privileged!();
+    if !privilege::has_requirements(&["chromium"]) {
+        return;
+    }
+    let mut site = PageSite::with_servers(1);
+    site.ask("ready");
+    site.enter(TOKEN);
+    site.wait_until(IS_CLOSED);
+    for change in ["drain", "maint", "weight"] {
+        let button = format!("document.querySelector('[data-change={change}]')");
+        site.browser.evaluate(&format!("{button}.focus()")).unwrap();
+        site.browser.hold_key("Enter", 3).unwrap();
+        site.wait_until(&format!(
+            "!({IS_CLOSED}) && !document.getElementById('yes').disabled"
+        ));
+        site.browser.press_key("Escape").unwrap();
+        site.wait_until(&format!(
+            "{IS_CLOSED} && document.activeElement === {button}"
+        ));
+    }
+    assert_eq!(site.balancer.lb(&["clear"]).unwrap(), "nothing to clear\n");
+
+    // After an error, Enter tries again.
+    site.balancer.kill().unwrap();
+    site.ask("drain");
+    site.browser.press_key("Enter").unwrap();
+    site.wait_for_text("#refusal", "did not answer");
+    site.balancer.start_process().unwrap();
+    site.wait_for_text("#link", "live");
+    site.browser.press_key("Enter").unwrap();
+    site.wait_for_text(STATE, "DRAIN");
 }
 
 #[test]

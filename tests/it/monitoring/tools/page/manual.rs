@@ -50,3 +50,29 @@ fn each_message_links_to_the_manual_which_fits_a_phone() {
     assert!(site.number("document.images.length") > 0);
     assert_eq!(site.browser.take_errors(), [""; 0]);
 }
+
+#[test]
+fn an_unknown_page_leads_to_the_manual_and_a_dead_agent_to_its_section() {
+    privileged!();
+    if !privilege::has_requirements(&["chromium"]) {
+        return;
+    }
+    let mut site = PageSite::with_servers(1);
+    let url = format!("{PAGE_URL}manual/guides/nothing.md");
+    site.browser.open(&url).unwrap();
+    site.wait_for_text("h1", "No such page");
+    site.click("h1 + p a");
+    site.wait_until("location.pathname === '/manual/README.md'");
+
+    site.browser.open(PAGE_URL).unwrap();
+    site.wait_for_text("#excerpt", "journalctl");
+    site.balancer.kill().unwrap();
+    site.wait_for_text("#headline", "The agent does not answer.");
+    site.wait_until("document.getElementById('manual').checkVisibility()");
+    site.click("#manual");
+    site.wait_until("document.querySelector('#excerpt p').checkVisibility()");
+    site.browser.press_key("Enter").unwrap();
+    site.wait_until("!document.getElementById('excerpt').open");
+    site.balancer.start_process().unwrap();
+    site.wait_for_text("#events", "has died");
+}

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use lb_api::{
     AgentEvent, CheckStatus, EventFilter, Explanation, PoolStatus, ServerState, ServerStatus,
-    ServiceState, Stats, Status, TargetStats, VerdictStats,
+    ServiceState, ServiceStatus, Stats, Status, TargetStats, TargetStatus, VerdictStats,
 };
-use lb_config::{Hook, PoolName, ServerName, ServiceName};
+use lb_config::{Hook, Mode, PoolName, ServerName, ServiceName};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -23,6 +23,9 @@ use crate::operator::snapshot::Snapshot;
 
 /// Number of events on the page.
 const MAX_EVENTS: u64 = 100;
+
+/// Maximum number of servers that the page names for the writes or the reads of a service.
+const MAX_NAMES: usize = 3;
 
 /// How long the page mentions rejected connections.
 const REJECTION_PERIOD: Duration = Duration::from_secs(10);
@@ -88,6 +91,8 @@ pub(super) struct Load {
     pub(super) open: u64,
     pub(super) opened: f64,
     pub(super) refused: f64,
+    pub(super) requests: f64,
+    pub(super) failed: f64,
     #[serde(rename = "in")]
     pub(super) incoming: f64,
     #[serde(rename = "out")]
@@ -99,6 +104,8 @@ impl AddAssign for Load {
         self.open += other.open;
         self.opened += other.opened;
         self.refused += other.refused;
+        self.requests += other.requests;
+        self.failed += other.failed;
         self.incoming += other.incoming;
         self.outgoing += other.outgoing;
     }
@@ -113,6 +120,8 @@ impl Div<u64> for Load {
             open: self.open / divisor,
             opened: divide(self.opened),
             refused: divide(self.refused),
+            requests: divide(self.requests),
+            failed: divide(self.failed),
             incoming: divide(self.incoming),
             outgoing: divide(self.outgoing),
         }
@@ -201,23 +210,7 @@ impl PageStateBuilder {
             page_state.add(format!("load/{pool}/{server}"), load);
         }
         for service in status.merged_services() {
-            let lacks_reads =
-                (service.reads.as_ref()).is_some_and(|it| it.state == ServiceState::NoTarget);
-            let state = match service.state {
-                ServiceState::Serving if lacks_reads => "no-reads",
-                ServiceState::NoTarget if service.reads.is_some() && !lacks_reads => "no-writes",
-                ServiceState::Paused if service.paused_with.is_some() => "writes-paused",
-                ServiceState::NoTarget if service.queue.is_some() => "waiting",
-                state => state.label(stats.table.refuses),
-            };
-            let is_silent = service.targets.iter().any(|target| target.is_silent);
-            let fact = json!({
-                "name": service.name, "listen": service.listen, "route": service.route,
-                "pool": service.pool, "state": state, "queue": service.queue,
-                "reads": service.reads.as_ref().map(|reads| reads.route),
-                "requests": service.requests.map(|requests| requests.to_string()),
-                "wrong": state != ServiceState::Serving.word() || is_silent,
-            });
+            let fact = service_fact(&service, stats.table.refuses);
             page_state.add(format!("service/{}", service.name), &fact);
             if let Some(last_minute) = &service.last_minute {
                 page_state.add(format!("requests/{}", service.name), last_minute);
@@ -313,6 +306,8 @@ impl PageStateBuilder {
             .collect();
         for entry in &stats.services {
             let previous = services.get(&entry.service);
+            let requests = entry.requests.unwrap_or_default();
+            let earlier = previous.and_then(|it| it.requests).unwrap_or_default();
             let load = Load {
                 open: entry.open.unwrap_or(0),
                 opened: rate(
@@ -323,6 +318,8 @@ impl PageStateBuilder {
                     entry.refused,
                     previous.map_or(0, |previous| previous.refused),
                 ),
+                requests: rate(requests.total, earlier.total),
+                failed: rate(requests.failed, earlier.failed),
                 ..Load::default()
             };
             let usage = Usage {
@@ -349,17 +346,16 @@ impl PageStateBuilder {
             let previous = targets.get(&entry.id);
             let previous =
                 |count: fn(&TargetStats) -> u64| previous.map_or(0, |previous| count(previous));
+            // In the mode `http`, the service has the connections, and a target has requests.
+            let has_connections = entry.requests.is_none();
             let load = Load {
-                open: entry.open,
-                opened: 0.0,
-                refused: 0.0,
+                open: if has_connections { entry.open } else { 0 },
                 incoming: rate(entry.bytes_in, previous(|entry| entry.bytes_in)),
                 outgoing: rate(entry.bytes_out, previous(|entry| entry.bytes_out)),
+                ..Load::default()
             };
-            // In the mode `http`, the service has the connections, and a target has requests.
-            let open = entry.requests.map_or(entry.open, |_| 0);
-            let usage = Usage {
-                load: Load { open, ..load },
+            let mut usage = Usage {
+                load,
                 connections: 0,
                 bytes: entry.bytes_in + entry.bytes_out,
             };
@@ -368,17 +364,13 @@ impl PageStateBuilder {
                 .entry(entry.service.without_address())
                 .or_default() += usage;
             loads.total += usage;
+            if has_connections {
+                usage.load.opened = rate(entry.connections, previous(|entry| entry.connections));
+                usage.load.refused = rate(entry.refused, previous(|entry| entry.refused));
+                usage.connections = entry.connections;
+            }
             if let Some(pool) = pools.get(&entry.service) {
-                let load = Load {
-                    opened: rate(entry.connections, previous(|entry| entry.connections)),
-                    refused: rate(entry.refused, previous(|entry| entry.refused)),
-                    ..load
-                };
-                *loads.servers.entry((pool, &entry.server)).or_default() += Usage {
-                    load,
-                    connections: entry.connections,
-                    ..usage
-                };
+                *loads.servers.entry((pool, &entry.server)).or_default() += usage;
             }
         }
         loads
@@ -406,6 +398,36 @@ fn agent_fact(status: &Status, may_change: bool) -> Value {
         "services": status.configured_services().count(), "servers": servers().count(),
         "up": servers().filter(|server| server.state == ServerState::Up).count(),
     })
+}
+
+/// Returns the fact about a service. Only one in the mode `http` has `writes` and `reads`.
+fn service_fact(service: &ServiceStatus, is_table_full: bool) -> Value {
+    let lacks_reads = (service.reads.as_ref()).is_some_and(|it| it.state == ServiceState::NoTarget);
+    let state = match service.state {
+        ServiceState::Serving if lacks_reads => "no-reads",
+        ServiceState::NoTarget if service.reads.is_some() && !lacks_reads => "no-writes",
+        ServiceState::Paused if service.paused_with.is_some() => "writes-paused",
+        ServiceState::NoTarget if service.queue.is_some() => "waiting",
+        state => state.label(is_table_full),
+    };
+    let is_silent = service.targets.iter().any(|target| target.is_silent);
+    let mut fact = json!({
+        "name": service.name, "listen": service.listen, "route": service.route,
+        "pool": service.pool, "state": state, "queue": service.queue,
+        "wrong": state != ServiceState::Serving.word() || is_silent,
+    });
+    if service.mode == Mode::Http {
+        let receivers = |route, targets: &[TargetStatus]| {
+            let names = targets.iter().take(MAX_NAMES).map(|target| &target.server);
+            json!({ "route": route, "names": Vec::from_iter(names), "count": targets.len() })
+        };
+        fact["writes"] = receivers(service.route, &service.targets);
+        fact["reads"] = match &service.reads {
+            Some(reads) => receivers(reads.route, &reads.targets),
+            None => fact["writes"].clone(),
+        };
+    }
+    fact
 }
 
 /// Returns the services that send new connections to each server.
@@ -527,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_in_the_mode_http_has_its_requests_and_the_connections_of_its_clients() {
+    fn a_service_in_the_mode_http_names_its_servers_and_counts_no_request_as_a_connection() {
         let mut snapshot = snapshot("UP", 0, 0);
         let requests = Some(lb_api::RequestCounts {
             total: 9,
@@ -536,7 +558,7 @@ mod tests {
         let service = &mut Arc::make_mut(&mut snapshot.status).services[0];
         let reads =
             json!({ "route": "replicas", "state": "no-target", "targets": [], "since_ms": 0 });
-        (service.requests, service.reads) = (requests, serde_json::from_value(reads).unwrap());
+        (service.mode, service.reads) = (Mode::Http, serde_json::from_value(reads).unwrap());
         let stats = Arc::make_mut(&mut snapshot.stats);
         (stats.services[0].open, stats.targets[0].requests) = (Some(5), requests);
         let state = PageStateBuilder::default().build(
@@ -546,10 +568,13 @@ mod tests {
             false,
         );
         let facts = facts(&state.changes_since(None));
-        let fact = ["state", "reads", "requests"].map(|key| &facts["service/s"][key]);
-        assert_eq!(fact, ["no-reads", "replicas", "9 requests"]);
+        let fact = &facts["service/s"];
+        assert_eq!(fact["state"], "no-reads");
+        assert_eq!(fact["writes"]["names"], json!(["n1"]));
+        let reads = json!({ "route": "replicas", "names": [], "count": 0 });
+        assert_eq!(fact["reads"], reads);
         assert_eq!(facts["rates/s"]["open"], 5);
-        assert_eq!(facts["load/p/n1"]["open"], 2);
+        assert_eq!(facts["load/p/n1"]["open"], 0);
     }
 
     #[test]
@@ -598,7 +623,7 @@ mod tests {
         assert_eq!(names, ["load/p/n1", "rates/s", "total"]);
         let load = json!({
             "open": 2, "opened": 0.5, "refused": 0.0, "in": 200.0, "out": 0.0,
-            "connections": 1001, "bytes": 5400,
+            "requests": 0.0, "failed": 0.0, "connections": 1001, "bytes": 5400,
         });
         assert!(
             changed_facts.values().all(|value| *value == load),

@@ -63,6 +63,15 @@ export function ask(server, change) {
   write(weight.querySelector("small"), configured ? `${configured} restores the weight in the configuration.` : "");
   show(token, !sessionStorage.getItem(TOKEN));
   dialog.showModal();
+  focusNextStep();
+}
+
+// Moves the focus to the first field, or else to the confirming button. The browser would select
+// "Cancel", so that Enter would close the dialog as it does after a change.
+function focusNextStep() {
+  const field = dialog.querySelector("input:enabled");
+  (field ?? yes).focus();
+  field?.select();
 }
 
 // Shows or hides a field. A hidden field is disabled, so that the browser does not require a value.
@@ -72,6 +81,11 @@ function show(label, shown) {
 }
 
 document.getElementById("no").addEventListener("click", () => dialog.close());
+
+// If Enter is still held after it has opened the dialog, its repetition must not confirm the change.
+dialog.addEventListener("keydown", (event) => {
+  if (event.repeat && event.key === "Enter") event.preventDefault();
+});
 
 // A request that the browser has not sent yet must not be sent after "Cancel".
 dialog.addEventListener("close", () => {
@@ -98,6 +112,9 @@ dialog.querySelector("form").addEventListener("submit", async (event) => {
     show(token, true);
     typed.value = "";
     typed.focus();
+  } else {
+    // The button has lost the focus while it was disabled.
+    focusNextStep();
   }
 });
 

@@ -7,6 +7,7 @@
 import { Chart } from "./chart.js";
 import "./clients.js";
 import * as events from "./events.js";
+import * as excerpt from "./excerpt.js";
 import "./keys.js";
 import { listen } from "./live.js";
 import * as pools from "./pools.js";
@@ -14,8 +15,8 @@ import { copy, count, duration, time, write, writeProse } from "./text.js";
 
 // Time span of `rates`. Longer charts also show the averages of each minute.
 const RATES_S = 300;
-// How long a solved problem is shown.
-const SOLVED_PROBLEM_S = 3600;
+// How long the last problem is shown.
+const LAST_PROBLEM_S = 3600;
 
 const node = (id) => document.getElementById(id);
 const charts = [...document.querySelectorAll("figure")].map((figure) => new Chart(figure));
@@ -26,7 +27,7 @@ const known = new Set();
 let rates = [];
 let minutes = [];
 let minutesTimer;
-let total = { open: 0, opened: 0, refused: 0, in: 0, out: 0 };
+let total = { open: 0, opened: 0, refused: 0, requests: 0, failed: 0, in: 0, out: 0 };
 let agent = null;
 let concerns = [];
 let lastUpdate = null;
@@ -55,6 +56,7 @@ const handlers = {
   service: (fact, name) => pools.updateService(name, fact),
   load: (fact, name) => pools.updateLoad(...split(name), fact),
   rates: (fact, name) => pools.updateRates(name, fact),
+  requests: (fact, name) => pools.updateRequests(name, fact),
   total: (fact) => {
     total = fact;
   },
@@ -70,6 +72,7 @@ function split(text) {
 function update({ now, facts, past, trends }, isComplete) {
   if (isComplete) {
     for (const name of known) if (!(name in facts)) facts[name] = null;
+    excerpt.load();
   }
   const changes = Object.entries(facts).map(([name, fact]) => {
     if (fact === null) known.delete(name);
@@ -82,6 +85,7 @@ function update({ now, facts, past, trends }, isComplete) {
   lastUpdate = now;
   if (past?.length) rates = [...rates.filter(({ at }) => at < past[0].at), ...past];
   rates = [...rates, { at: now, ...total }].filter(({ at }) => now - at <= RATES_S * 1000);
+  node("request-chart").hidden = !pools.hasHttpService();
   drawCharts();
   if (trends) pools.updateTrends(trends);
   pools.render(now);
@@ -129,9 +133,10 @@ function showSummary() {
     first?.mend ?? `${count(services, "service")} ${services === 1 ? "accepts" : "accept"} connections, and ${state}.`,
     first?.manual,
   );
-  const solved = first ? null : events.lastProblem(lastUpdate - SOLVED_PROBLEM_S * 1000);
-  node("over").hidden = !solved;
-  if (solved) write(node("over"), `Solved problem, reported ${age(solved.at_ms)}: ${solved.text}`);
+  // Not every problem has a message while it lasts, so the page does not call this one solved.
+  const last = first ? null : events.lastProblem(lastUpdate - LAST_PROBLEM_S * 1000);
+  node("over").hidden = !last;
+  if (last) write(node("over"), `Last problem, reported ${age(last.at_ms)}: ${last.text}`);
   const others = concerns.filter((concern) => concern !== first);
   const list = node("concerns");
   others.forEach(({ urgency, what, mend, manual }, index) => {
@@ -181,6 +186,7 @@ function showLostConnection() {
     `It has stopped, hangs, or cannot be reached: \`lb status\`${agent ? ` on ${agent.host}` : ""} shows which, and the next step. ` +
       (agent ? effect : "") +
       `There is no new data${since}. This page reconnects by itself.`,
+    excerpt.SECTION,
   );
 }
 

@@ -1,22 +1,13 @@
 // Pools with their services and servers. Rows that the filter hides are removed from the page.
 
 import { ask } from "./change.js";
-import { ceiling, line } from "./chart.js";
-import { copy, count, describeQueue, duration, quantity, SERVICE_STATES, throughput, time, write } from "./text.js";
+import { HttpService } from "./requests.js";
+import { Service, writeLoad } from "./services.js";
+import { copy, count, duration, time, write } from "./text.js";
 
 // Maximum number of servers that are shown for a large pool. The leader and servers with problems
 // are selected first.
 const SHOWN = 40;
-const TREND_S = 60;
-const IDLE = { open: 0, opened: 0, connections: 0, in: 0, out: 0 };
-
-const ROUTES = {
-  leader: "leader",
-  replicas: "replicas",
-  "leader-first": "leader, else replicas",
-  "replicas-first": "replicas, else leader",
-  any: "all servers",
-};
 
 // Descriptions of the roles that a server reports. The current leader is shown as "leader".
 const ROLES = { leader: "claims to lead", unknown: "–" };
@@ -70,7 +61,12 @@ export function updateLoad(pool, name, load) {
 }
 
 export function updateService(name, fact) {
-  const service = services.get(name) ?? new Service();
+  const Row = fact?.writes ? HttpService : Service;
+  const old = services.get(name);
+  // A reload can change the mode of a service.
+  if (fact && old && !(old instanceof Row)) updateService(name, null);
+  const service = services.get(name) ?? new Row();
+  if (old && old !== service) service.updateRates(old.rates);
   // The filter also depends on the services of a pool.
   for (const pool of [service.fact?.pool, fact?.pool]) {
     if (pools.has(pool)) stale.add(pools.get(pool));
@@ -86,8 +82,22 @@ export function updateService(name, fact) {
   service.update(fact);
   services.set(name, service);
   if (previousPool === fact.pool) return;
-  const rows = [...services.values()].filter((other) => other.fact.pool === fact.pool);
-  insert(pools.get(fact.pool).element.querySelector(".services tbody"), service, rows);
+  const rows = [...services.values()].filter((other) => other.fact.pool === fact.pool && other instanceof Row);
+  const table = Row === HttpService ? ".requests" : ".services tbody";
+  insert(pools.get(fact.pool).element.querySelector(table), service, rows);
+}
+
+// Sets the requests of a service's last minute; null if it had none.
+export function updateRequests(name, requests) {
+  const service = services.get(name);
+  if (!(service instanceof HttpService)) return;
+  service.updateRequests(requests);
+  // The filter for problems depends on them.
+  if (onlyWrong.checked) stale.add(pools.get(service.fact.pool));
+}
+
+export function hasHttpService() {
+  return [...services.values()].some((service) => service instanceof HttpService);
 }
 
 export function updateRates(name, rates) {
@@ -98,7 +108,7 @@ export function updateRates(name, rates) {
 // time of each value.
 export function updateTrends({ at, opened }) {
   const known = new Map(Object.entries(opened));
-  for (const [name, service] of services) service.setTrend(at, known.get(name) ?? []);
+  for (const [name, service] of services) service.setTrend?.(at, known.get(name) ?? []);
 }
 
 // Called after each update of the page, and when the filter changes. Updates the rows and
@@ -106,7 +116,7 @@ export function updateTrends({ at, opened }) {
 export function render(now = latest) {
   latest = now;
   for (const pool of pools.values()) pool.tick(now);
-  for (const service of services.values()) service.tick(now);
+  for (const service of services.values()) service.tick?.(now);
   if (stale.size === 0) return;
   for (const pool of stale) pool.showRows();
   stale.clear();
@@ -178,22 +188,28 @@ class Pool {
   showRows() {
     this.order ??= [...this.servers.values()].sort((a, b) => collator.compare(a.fact.name, b.fact.name));
     const words = search.value.toLowerCase().split(/\s+/).filter(Boolean);
-    let rows = this.order.filter((server) => server.matches(words, this.name, onlyWrong.checked));
+    const isFound = (text) => words.every((word) => `${this.name} ${text}`.toLowerCase().includes(word));
+    const all = [...this.services];
+    const texts = new Map(all.map(({ fact }) => [fact.name, `${fact.name} ${fact.listen}`]));
+    const failing = new Set(all.flatMap((service) => service.failingServers ?? []));
+    const hasProblem = ({ fact }) => fact.wrong || failing.has(fact.name);
+    const matches = ({ text, fact }) => isFound(`${text} ${fact.serves.map((name) => texts.get(name)).join(" ")}`);
+    let rows = this.order.filter((server) => (!onlyWrong.checked || hasProblem(server)) && (!words.length || matches(server)));
     this.matching = rows.length;
     const isLimited = !this.all && rows.length > SHOWN;
     if (isLimited) {
-      const important = rows.filter((server) => server.fact.leads || server.fact.wrong);
+      const important = rows.filter((server) => server.fact.leads || hasProblem(server));
       const others = rows.filter((server) => !important.includes(server));
       const chosen = new Set([...important, ...others].slice(0, SHOWN));
       rows = rows.filter((server) => chosen.has(server));
       write(this.slots.rest, `${SHOWN} of ${count(this.matching, "server")} are shown.`);
     }
     this.rest.hidden = !isLimited;
-    for (const service of this.services) service.element.hidden = onlyWrong.checked && !service.fact.wrong;
-    const shown = [...this.services].filter((service) => !service.element.hidden);
-    this.element.querySelector(".services").hidden = onlyWrong.checked && shown.length === 0;
-    const isFound = (text) => words.every((word) => `${this.name} ${text}`.toLowerCase().includes(word));
-    const hasOtherMatch = shown.some((service) => isFound(service.fact.name)) || (this.fact.problem && isFound(""));
+    const candidates = all.filter((service) => !onlyWrong.checked || service.hasProblem);
+    const named = candidates.filter((service) => isFound(texts.get(service.fact.name)));
+    // If the search only finds servers, they are shown with all services.
+    this.showServices(new Set(named.length ? named : candidates));
+    const hasOtherMatch = named.length > 0 || (this.fact.problem && isFound(""));
     this.table.hidden = rows.length === 0 && (words.length > 0 || onlyWrong.checked);
     this.element.hidden = this.table.hidden && !hasOtherMatch;
     let current = this.table.tHead.nextElementSibling;
@@ -210,50 +226,14 @@ class Pool {
       current = next;
     }
   }
-}
 
-class Service {
-  constructor() {
-    Object.assign(this, copy("service"), { trend: [] });
-    this.path = this.element.querySelector("path");
-    this.updateRates(IDLE);
-  }
-
-  update(fact) {
-    this.fact = fact;
-    const { slots } = this;
-    write(slots.name, fact.name);
-    write(slots.listen, fact.listen);
-    const [route, reads] = [fact.route, fact.reads].map((name) => ROUTES[name] ?? name);
-    write(slots.route, reads ? `writes: ${route}; reads: ${reads}` : route);
-    write(slots.state, SERVICE_STATES[fact.state] ?? fact.state);
-    slots.state.dataset.state = fact.state;
-    write(slots.queue, [fact.requests, describeQueue(fact.queue)].filter(Boolean).join("; "));
-  }
-
-  updateRates(rates) {
-    this.rates = rates ?? IDLE;
-    writeLoad(this.slots, this.rates);
-  }
-
-  // `opened` may be shorter than `times`. It then belongs to the last entries of `times`, and the
-  // earlier values are 0.
-  setTrend(times, opened) {
-    const missing = times.length - opened.length;
-    this.trend = times.map((at, index) => [at, opened[index - missing] ?? 0]);
-  }
-
-  // Draws the new connections of the last minute.
-  tick(now) {
-    this.trend.push([now, this.rates.opened]);
-    while (now - this.trend[0][0] > TREND_S * 1000) this.trend.shift();
-    const idle = this.trend.every(([, opened]) => opened === 0);
-    // A line at 0 does not have to be drawn again.
-    if (idle && this.idle) return;
-    this.idle = idle;
-    const points = this.trend.map(([at, opened]) => [(now - at) / 1000, opened]);
-    const top = ceiling(Math.max(...points.map(([, opened]) => opened)));
-    this.path.setAttribute("d", idle ? `M0 100H${TREND_S}` : line(points, TREND_S, top));
+  // Hides all other services, and the tables and columns that are then empty.
+  showServices(shown) {
+    for (const service of this.services) service.element.hidden = !shown.has(service);
+    const has = (services, Row) => [...services].some((service) => service instanceof Row);
+    this.element.querySelector(".requests").hidden = !has(shown, HttpService);
+    this.element.querySelector(".services").hidden = !has(shown, Service);
+    this.table.classList.toggle("without-connections", !has(this.services, Service));
   }
 }
 
@@ -279,17 +259,13 @@ class Server {
     this.element.classList.toggle("leads", fact.leads);
     const check = describeCheck(fact);
     write(slots.check, fact.unreachable ? `unreachable: ${fact.unreachable}` : check);
-    this.text = [fact.name, fact.address, fact.state, role, check, ...fact.serves].join(" ").toLowerCase();
+    this.text = [fact.name, fact.address, fact.state, role, check].join(" ");
     if (this.details) this.updateDetails();
     if (before && (before.state !== fact.state || before.leads !== fact.leads)) this.highlight();
   }
 
   updateLoad(load) {
-    writeLoad(this.slots, load ?? IDLE);
-  }
-
-  matches(words, pool, wrong) {
-    return (!wrong || this.fact.wrong) && words.every((word) => this.text.includes(word) || pool.toLowerCase().includes(word));
+    writeLoad(this.slots, load);
   }
 
   // Starts an animation that highlights a change.
@@ -329,11 +305,4 @@ class Server {
 function describeCheck({ check, first }) {
   if (!first) return check ?? "none yet";
   return `${check}; first failure: ${first.found} at ${time(first.at * 1000)}`;
-}
-
-function writeLoad(slots, load) {
-  write(slots.open, quantity(load.open));
-  write(slots.opened, quantity(load.opened));
-  write(slots.connections, quantity(load.connections));
-  write(slots.bytes, throughput(load.in + load.out));
 }

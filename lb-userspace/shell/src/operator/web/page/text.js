@@ -13,6 +13,14 @@ export const SERVICE_STATES = {
   "table-full": "refuses connections, table full",
 };
 
+const ROUTES = {
+  leader: "leader",
+  replicas: "replicas",
+  "leader-first": "leader, else replicas",
+  "replicas-first": "replicas, else leader",
+  any: "all servers",
+};
+
 // Invisible characters, which could hide or reorder other text.
 const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 
@@ -72,9 +80,14 @@ export function throughput(bytes) {
   return `${size(bytes)}/s`;
 }
 
-// Formats connections per second.
-export function rate(connections) {
-  return `${quantity(connections)}/s`;
+// Formats connections or requests per second.
+export function rate(number) {
+  return `${quantity(number)}/s`;
+}
+
+// Formats the time of a request: 0.25 ms, 12 ms, 2.9 s.
+export function latency(ms) {
+  return ms < 999.5 ? `${quantity(Math.round(ms * 100) / 100)} ms` : `${quantity(ms / 1000)} s`;
 }
 
 // Returns "1 server" or "3 servers".
@@ -100,14 +113,24 @@ export function duration(seconds) {
 const CLOCK = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
 const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
 
+// Describes the servers that a route may use.
+export function describeRoute(route) {
+  return ROUTES[route] ?? route;
+}
+
 // Describes the connections that wait for a server, or have waited.
 export function describeQueue(queue) {
   if (!queue?.waiting_max) return "";
-  const parts = [`${quantity(queue.waiting)} wait`];
-  if (queue.waiting) parts.push(`the first for ${(queue.longest_ms / 1000).toFixed(1)} s`);
-  parts.push(`${quantity(queue.admitted)} admitted`, `${quantity(queue.abandoned)} gave up`);
-  if (queue.rejected) parts.push(`${quantity(queue.rejected)} refused`);
-  return parts.join(", ");
+  const totals = [[queue.admitted, "admitted"], [queue.abandoned, "gave up"], [queue.rejected, "refused"]]
+    .filter(([number]) => number > 0)
+    .map(([number, word]) => `${quantity(number)} ${word}`);
+  return [describeWaiting(queue), totals.length ? `queue so far: ${totals.join(", ")}` : ""].filter(Boolean).join("; ");
+}
+
+// Describes the connections or requests that wait now.
+export function describeWaiting(queue) {
+  if (!queue?.waiting) return "";
+  return `${quantity(queue.waiting)} waiting, the first for ${(queue.longest_ms / 1000).toFixed(1)} s`;
 }
 
 // Formats a point in time. The date is only included if it is not today.
