@@ -53,11 +53,11 @@ async fn the_position_follows_the_data_through_snapshots_restarts_and_empty_entr
     }
 
     // The first start loads the leader's snapshot, and the second one the node's own.
-    for _ in 0..2 {
-        cluster.start(absent);
-        expect_value(&cluster, leader, LAST).await;
-        cluster.kill(absent);
-    }
+    cluster.start(absent);
+    expect_value(&cluster, leader, LAST).await;
+    cluster.kill(absent);
+    cluster.start(absent);
+    expect_value(&cluster, leader, LAST).await;
 
     let before = position_of(&cluster, leader).await;
     cluster.post(api, "/transfer", json!({})).await.unwrap();
