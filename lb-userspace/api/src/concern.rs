@@ -3,6 +3,7 @@
 
 mod down;
 mod failures;
+mod fresh_reads;
 mod headline;
 mod no_target;
 mod peers;
@@ -178,6 +179,7 @@ impl Status {
         concerns.extend(self.overrides_in_force());
         concerns.extend(pools().flat_map(harmless_down_servers));
         concerns.extend(pools().filter_map(|pool| pool.read_note.clone()));
+        concerns.extend(self.services.iter().filter_map(fresh_reads::busy_leader));
         concerns.extend(self.merged_moves().iter().map(remaining_sessions));
         concerns.extend(self.uneven_loads());
         concerns.sort_by_key(|concern| concern.urgency);

@@ -5,7 +5,7 @@ use std::fmt;
 use lb_config::ServerName;
 use serde::{Deserialize, Serialize};
 
-use crate::count;
+use crate::{FreshReads, count};
 
 /// The requests that a service in the mode `http` has had in the last minute. It is updated once per
 /// second.
@@ -17,6 +17,9 @@ pub struct LastMinute {
     /// The time that requests have waited in `lb`. A request that has not waited counts with 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<Times>,
+    /// With `fresh_reads`: which servers have got the reads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fresh_reads: Option<FreshReads>,
     /// The servers that have had requests, ordered by name.
     pub servers: Vec<ServerRequests>,
 }

@@ -14,6 +14,7 @@ mod events;
 mod explanation;
 mod fate;
 mod flows;
+mod fresh_reads;
 mod haproxy;
 mod knowledge;
 mod last_minute;
@@ -46,6 +47,7 @@ pub use fate::FateStatus;
 pub use flows::{
     ClientFlows, FlowFilter, FlowOrder, FlowStatus, Flows, ResetRequest, ResetResponse,
 };
+pub use fresh_reads::FreshReads;
 pub use haproxy::{COLUMNS, HaproxyAction, interpret_haproxy_command, show_stat};
 pub use knowledge::{ForgetRequest, Knowledge, StoredReport};
 pub use last_minute::{LastMinute, RequestSummary, ServerRequests, Times};
@@ -380,7 +382,7 @@ pub struct PoolStatus {
     /// What the servers could add to their answers for a safer leader decision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// Why healthy followers get no reads, or why their reads may be very old.
+    /// Why healthy followers get no reads, why their reads may be very old, or why fresh reads wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_note: Option<Concern>,
     /// Source and age of the cluster's member list, or why there is none. `None`: the servers are

@@ -12,7 +12,7 @@ mod logins;
 pub(crate) mod member;
 mod membership;
 mod observed;
-pub(crate) mod read_note;
+mod read_note;
 mod rejections;
 mod replication;
 pub(crate) mod route;

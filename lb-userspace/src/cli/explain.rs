@@ -116,6 +116,9 @@ fn print_summary(
         }
         if let Some(minute) = last_minute {
             writeln!(out, "  last minute: {minute}")?;
+            if let Some(reads) = minute.fresh_reads {
+                writeln!(out, "  fresh reads: {reads}")?;
+            }
         }
     }
     let leader = match (&pool.leader, pool.has_roles) {

@@ -33,5 +33,11 @@ pub(super) fn print(status: &Status, out: &mut dyn Write) -> io::Result<()> {
             let severity = it.is_failing.then_some(Severity::Bad);
             (or_dash(it.usual_failure.as_ref()), severity)
         })
-        .print(out)
+        .print(out)?;
+    for service in &status.services {
+        if let Some(reads) = service.last_minute.as_ref().and_then(|it| it.fresh_reads) {
+            writeln!(out, "fresh reads of {}: {reads}", service.name)?;
+        }
+    }
+    Ok(())
 }

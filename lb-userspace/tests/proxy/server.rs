@@ -67,6 +67,7 @@ pub struct Server {
 struct Report {
     role: &'static str,
     term: Option<u64>,
+    applied: Option<u64>,
 }
 
 impl Server {
@@ -87,7 +88,11 @@ impl Server {
             port,
             listener: None,
             check_port: checks.local_addr().unwrap().port(),
-            report: Arc::new(Mutex::new(Report { role, term: None })),
+            report: Arc::new(Mutex::new(Report {
+                role,
+                term: None,
+                applied: None,
+            })),
         };
         let report = Arc::clone(&server.report);
         thread::spawn(move || {
@@ -118,8 +123,17 @@ impl Server {
 
     /// Makes the server the leader of `term`.
     pub fn lead_in_term(&self, term: u64) {
-        let (role, term) = (LEADER, Some(term));
-        *self.report.lock() = Report { role, term };
+        self.set_role_in_term(LEADER, term);
+    }
+
+    pub fn set_role_in_term(&self, role: &'static str, term: u64) {
+        let mut report = self.report.lock();
+        (report.role, report.term) = (role, Some(term));
+    }
+
+    /// Sets the position for fresh reads.
+    pub fn set_applied(&self, applied: Option<u64>) {
+        self.report.lock().applied = applied;
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -147,11 +161,18 @@ fn answer_checks(mut stream: &TcpStream, report: &Mutex<Report>) {
         if let Some(request) = line.strip_prefix("GET ") {
             path = request.split(' ').next().unwrap().to_owned();
         } else if line.is_empty() {
-            let Report { role, term } = *report.lock();
+            let Report {
+                role,
+                term,
+                applied,
+            } = *report.lock();
             let is_other_role = [LEADER, REPLICA].contains(&&*path) && path != role;
             let status = if is_other_role { 503 } else { 200 };
             let term = term.map_or(String::new(), |term| format!("X-Raft-Term: {term}\r\n"));
-            let response = format!("HTTP/1.1 {status} -\r\n{term}Content-Length: 0\r\n\r\n");
+            let applied =
+                applied.map_or(String::new(), |it| format!("X-Raft-Last-Applied: {it}\r\n"));
+            let response =
+                format!("HTTP/1.1 {status} -\r\n{term}{applied}Content-Length: 0\r\n\r\n");
             // The agent may have stopped.
             let _ = stream.write_all(response.as_bytes());
         }

@@ -17,7 +17,6 @@ use crate::agent::rebalance_plan::is_database;
 use crate::event::{CheckReport, Outcome};
 use crate::pool::Pool;
 use crate::pool::member::Member;
-use crate::pool::read_note::prefers_replicas;
 use crate::pool::route::Usability;
 use crate::server::health::Phase;
 use crate::server::slow_start::SlowStart;
@@ -345,9 +344,6 @@ impl Agent {
             status
         });
         let servers = members.chain(self.unresolved_servers(pool, now));
-        let has_read_service = services
-            .iter()
-            .any(|service| prefers_replicas(service.route));
         PoolStatus {
             name: pool.name.clone(),
             leader: leader.map(|(member, _)| member.server.name.clone()),
@@ -374,7 +370,7 @@ impl Agent {
             problem: pool.problem(),
             missing_voters: pool.missing_voters(),
             note: pool.note(),
-            read_note: pool.read_note().filter(|_| has_read_service),
+            read_note: pool.read_note(services.iter().copied()),
             members: self.member_list_status(pool, now),
             members_problem: (self.config.pools.get(&pool.name))
                 .and_then(|it| it.discover.as_ref().and(pool.discovery.error()))

@@ -60,6 +60,8 @@ pub struct Member {
     pub last_check: Option<(CheckReport, Instant)>,
     /// How many checks in a row have had the HTTP status of the last one.
     same_status: u32,
+    /// In how many checks in a row it has claimed to lead, without the position for fresh reads.
+    leads_without_position: u32,
     /// The HTTP status of the last check that it has failed with one. It is kept while the server leads.
     pub(crate) last_denial: Option<u16>,
     /// Values from its agent check.
@@ -142,6 +144,7 @@ impl Member {
             failing_tests: Vec::new(),
             last_check: None,
             same_status: 0,
+            leads_without_position: 0,
             last_denial: None,
             agent_check: AgentCheckState::default(),
             agent_check_error: None,
@@ -226,7 +229,18 @@ impl Member {
     pub(crate) fn set_last_check(&mut self, report: CheckReport, now: Instant) {
         self.same_status = self.count_status(&report);
         self.last_denial = report.http_status.or(self.last_denial);
+        self.leads_without_position = match &report.role {
+            Some(it) if it.role == Role::Leader && it.applied.is_none() => {
+                self.leads_without_position.saturating_add(1)
+            }
+            _ => 0,
+        };
         self.last_check = Some((report, now));
+    }
+
+    /// Returns true if it leads without a position for longer than a new leader usually does.
+    pub(crate) const fn lacks_position(&self) -> bool {
+        self.leads_without_position >= LASTING_CHECKS
     }
 
     /// Returns how many checks in a row, including a new one, have had its HTTP status.

@@ -1,8 +1,8 @@
 //! Tells the operator if the followers of a Raft service get no reads, or get them without evidence
-//! that their data is current.
+//! that their data is current, or if fresh reads cannot be answered.
 
 use lb_api::{Concern, Urgency};
-use lb_config::{Config, RoleCheck, Route};
+use lb_config::{Config, RoleCheck, Route, Service};
 
 use super::Pool;
 use super::member::Member;
@@ -10,10 +10,53 @@ use crate::action::{Action, Notice};
 use crate::event::Outcome;
 
 impl Pool {
-    /// Returns the note for `lb status`. It only applies if a service prefers the pool's replicas.
-    pub(crate) fn read_note(&self) -> Option<Concern> {
-        self.note_unused_followers()
-            .or_else(|| self.note_presumed_replicas())
+    /// Returns the message for `lb status`. `services` are those of the pool.
+    pub(crate) fn read_note<'a>(
+        &self,
+        services: impl Iterator<Item = &'a Service> + Clone,
+    ) -> Option<Concern> {
+        let has = |test: fn(&Service) -> bool| services.clone().any(test);
+        let lacks_position = || {
+            self.note_missing_position()
+                .filter(|_| has(|it| it.fresh_reads))
+        };
+        let unused = || {
+            self.note_unused_followers()
+                .filter(|_| has(|it| prefers_replicas(it.route)))
+        };
+        let may_be_stale = |it: &Service| prefers_replicas(it.route) && !it.fresh_reads;
+        lacks_position()
+            .or_else(unused)
+            .or_else(|| self.note_presumed_replicas().filter(|_| has(may_be_stale)))
+    }
+
+    fn note_missing_position(&self) -> Option<Concern> {
+        let (leader, _) = self.leader().filter(|(it, _)| it.lacks_position())?;
+        let fix = match (
+            self.settings.role.as_ref()?.position.is_some(),
+            self.uses_grpc(),
+        ) {
+            (true, _) => {
+                "Let each node put the index that its state machine has applied where `role.position` looks for it"
+            }
+            (false, true) => {
+                "Let each node add the metadata x-raft-last-applied to its answers to the checks, with the index that its state machine has applied"
+            }
+            (false, false) => {
+                "Let each node add the header X-Raft-Last-Applied to its answers to the checks, with the index that its state machine has applied"
+            }
+        };
+        Some(Concern {
+            urgency: Urgency::Now,
+            what: format!(
+                "Fresh reads wait, because the leader {}/{} reports no position.",
+                self.name, leader.server.name
+            ),
+            mend: format!(
+                "{fix}; or remove `fresh_reads`. A new leader only omits it until it has applied an entry of its own term."
+            ),
+            manual: "guides/fresh-reads.md#what-your-nodes-must-answer".to_owned(),
+        })
     }
 
     /// Returns a line for the log when healthy followers are first seen to get no reads.
@@ -97,7 +140,7 @@ impl Pool {
 }
 
 /// Returns true if a service with this route is meant to spread its connections over the replicas.
-pub(crate) const fn prefers_replicas(route: Route) -> bool {
+const fn prefers_replicas(route: Route) -> bool {
     matches!(route, Route::Replicas | Route::ReplicasFirst)
 }
 

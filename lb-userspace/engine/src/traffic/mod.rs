@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use lb_api::{LastMinute, ServerRequests};
 use lb_common::tables::target::TargetId;
 use lb_config::{PoolName, ServerName, ServiceName};
-pub use tally::{Amount, BOUNDS_US, FailureCause, Measure, Slot, Tally, find_bucket};
+pub use tally::{Amount, BOUNDS_US, FailureCause, Measure, Reader, Slot, Tally, find_bucket};
 use window::Window;
 
 use crate::action::Notice;
@@ -136,6 +136,7 @@ impl Traffic {
         Some(LastMinute {
             all: all.summarize(span),
             wait: all.wait(),
+            fresh_reads: all.fresh_reads(),
             servers: servers.collect(),
         })
     }

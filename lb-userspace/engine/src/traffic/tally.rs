@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::{AddAssign, SubAssign};
 use std::time::Duration;
 
-use lb_api::{RequestSummary, Times};
+use lb_api::{FreshReads, RequestSummary, Times};
 
 /// The upper bounds of the buckets, in microseconds. One more bucket has all longer times.
 pub const BOUNDS_US: [u64; 37] = {
@@ -57,6 +57,29 @@ impl fmt::Display for FailureCause {
     }
 }
 
+/// Which server has answered a fresh read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reader {
+    /// A follower.
+    Follower,
+    /// The leader, because a follower was behind.
+    Behind,
+    /// The leader, because a follower gave no usable position.
+    NoPosition,
+    /// The leader, because no follower was available or selected.
+    NoFollower,
+}
+
+impl Reader {
+    /// All values, in the order of their discriminants.
+    pub const ALL: [Self; 4] = [
+        Self::Follower,
+        Self::Behind,
+        Self::NoPosition,
+        Self::NoFollower,
+    ];
+}
+
 /// What an entry of a [`Tally`] counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Slot {
@@ -66,6 +89,8 @@ pub enum Slot {
     Unread,
     /// The requests that have failed in this way.
     Failure(FailureCause),
+    /// The fresh reads that this server has answered, with the time that they have waited in `lb`.
+    FreshRead(Reader),
 }
 
 /// A number of requests, and the sum of their times.
@@ -73,7 +98,7 @@ pub enum Slot {
 pub struct Amount {
     /// The requests.
     pub count: u64,
-    /// Their time in microseconds. It is 0 outside of the histograms.
+    /// Their time in microseconds. It is 0 for failures and unread requests.
     pub micros: u64,
 }
 
@@ -137,10 +162,39 @@ impl Tally {
         sum
     }
 
+    /// Returns the amount in a slot.
+    pub fn get(&self, slot: Slot) -> Amount {
+        self.find(slot)
+            .map_or_else(|_| Amount::default(), |index| self.0[index].1)
+    }
+
+    /// Returns the sum of all fresh reads.
+    pub fn sum_fresh_reads(&self) -> Amount {
+        let mut sum = Amount::default();
+        for reader in Reader::ALL {
+            sum += self.get(Slot::FreshRead(reader));
+        }
+        sum
+    }
+
+    /// Returns `None` if there are no fresh reads.
+    pub(super) fn fresh_reads(&self) -> Option<FreshReads> {
+        let (sum, count) = (self.sum_fresh_reads(), |reader| {
+            self.get(Slot::FreshRead(reader)).count
+        });
+        Some(FreshReads {
+            mean_wait_ms: sum.micros.checked_div(sum.count)? as f64 / 1e3,
+            at_followers: count(Reader::Follower),
+            behind: count(Reader::Behind),
+            no_position: count(Reader::NoPosition),
+            no_follower: count(Reader::NoFollower),
+        })
+    }
+
     fn failures(&self) -> impl Iterator<Item = (FailureCause, u64)> {
         self.0.iter().filter_map(|&(slot, amount)| match slot {
             Slot::Failure(cause) => Some((cause, amount.count)),
-            Slot::Time(..) | Slot::Unread => None,
+            Slot::Time(..) | Slot::Unread | Slot::FreshRead(_) => None,
         })
     }
 
@@ -149,7 +203,7 @@ impl Tally {
     }
 
     pub(super) fn requests(&self) -> u64 {
-        let unread = self.find(Slot::Unread).map_or(0, |it| self.0[it].1.count);
+        let unread = self.get(Slot::Unread).count;
         // A stream can fail long after its head was counted.
         (self.timed() + unread).max(self.failed())
     }

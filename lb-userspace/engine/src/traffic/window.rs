@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lb_api::{RequestSummary, Times};
+use lb_api::{FreshReads, RequestSummary, Times};
 
 use super::tally::{Measure, Tally};
 use crate::durations::ELECTION_TIME;
@@ -107,6 +107,10 @@ impl Window {
             writes: minute.times(&[Measure::Write], 0),
             connect_ms: connect_us as f64 / 1e3,
         }
+    }
+
+    pub(super) fn fresh_reads(&self) -> Option<FreshReads> {
+        self.minute.fresh_reads()
     }
 
     pub(super) fn wait(&self) -> Option<Times> {

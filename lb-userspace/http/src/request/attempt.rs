@@ -162,7 +162,7 @@ impl Attempt<'_> {
     /// same connection, because another one could lead to a server that has restarted with less data.
     pub(crate) async fn prove<A>(&self) -> Result<(), Outcome<A>> {
         match self.fresh {
-            Some(fresh) => self.request.wait_for_positions(fresh.prove(self)).await,
+            Some(fresh) => self.request.stopwatch.pause(fresh.prove(self)).await,
             None => Ok(()),
         }
     }

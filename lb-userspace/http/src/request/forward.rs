@@ -95,7 +95,10 @@ async fn make_attempts<S: Sender>(
             select_other: &select_other,
         };
         let (failure, answer) = match sender.send(&attempt).await {
-            Outcome::Answered(answer) => return Ok(answer),
+            Outcome::Answered(answer) => {
+                fresh.inspect(|it| it.count(request));
+                return Ok(answer);
+            }
             Outcome::Ended(error) => return Err(error),
             Outcome::Doubted(doubt) => {
                 request.leave_doubted_server(doubt);

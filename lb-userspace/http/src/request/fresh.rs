@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Instant;
 
 use lb_engine::Role;
+use lb_engine::traffic::Reader;
 use tokio::time::timeout_at;
 
 use super::{Attempt, Outcome, Request};
@@ -101,6 +102,18 @@ impl FreshRead {
             self.miss.set(result.err());
         }
         result
+    }
+
+    /// Counts it, after the server of its last attempt has answered.
+    pub(super) fn count(&self, request: &Request<'_>) {
+        let reader = match self.miss.get() {
+            _ if !self.is_at_leader.get() => Reader::Follower,
+            Some(Doubt::Behind) => Reader::Behind,
+            Some(Doubt::Unfit | Doubt::NewerTerm) => Reader::NoPosition,
+            _ => Reader::NoFollower,
+        };
+        let counters = &request.settings.state.counters;
+        counters.count_fresh_read(reader, request.stopwatch.waited());
     }
 
     /// Is ready when the pool has a leader. [`crate::HttpProxy::review`] wakes the task for that.

@@ -169,11 +169,6 @@ impl<'a> Request<'a> {
         if !self.has_waited.replace(true) {
             increment(&self.settings.state.counters.waits);
         }
-        self.wait_for_positions(waiting).await
-    }
-
-    /// Measures a wait that is usual for a fresh read, and so does not count as one.
-    pub(super) async fn wait_for_positions<T>(&self, waiting: impl Future<Output = T>) -> T {
         self.stopwatch.pause(waiting).await
     }
 

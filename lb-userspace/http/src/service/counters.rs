@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use http::StatusCode;
 use lb_api::RequestCounts;
-use lb_engine::traffic::{Amount, BOUNDS_US, FailureCause, Measure, Slot, Tally, find_bucket};
+use lb_engine::traffic::{
+    Amount, BOUNDS_US, FailureCause, Measure, Reader, Slot, Tally, find_bucket,
+};
 
 use crate::message::OwnError;
 
@@ -42,6 +44,7 @@ pub struct RequestCounters {
     /// Each one is allocated at its first use, because the targets at layer 4 have counters, too.
     histograms: [OnceLock<Box<[Bucket; BOUNDS_US.len() + 1]>>; MEASURES.len()],
     failures: OnceLock<Box<[(OnceLock<FailureCause>, AtomicU64); CAUSES_MAX]>>,
+    fresh_reads: OnceLock<Box<[Bucket; Reader::ALL.len()]>>,
 }
 
 pub(crate) fn increment(counter: &AtomicU64) {
@@ -63,6 +66,14 @@ impl RequestCounters {
         let (index, micros) = find_bucket(time);
         increment(&buckets[index].count);
         buckets[index].micros.fetch_add(micros, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_fresh_read(&self, reader: Reader, waited: Duration) {
+        let bucket = &self.fresh_reads.get_or_init(Box::default)[reader as usize];
+        increment(&bucket.count);
+        bucket
+            .micros
+            .fetch_add(waited.as_micros() as u64, Ordering::Relaxed);
     }
 
     /// Counts a failure, if this `status` of a server is one.
@@ -120,6 +131,11 @@ impl RequestCounters {
                     tally.add(Slot::Time(measure, index), Amount { count, micros });
                 }
             }
+        }
+        let fresh_reads = self.fresh_reads.get().into_iter().flat_map(|it| it.iter());
+        for (reader, bucket) in Reader::ALL.into_iter().zip(fresh_reads) {
+            let (count, micros) = (read(&bucket.count), read(&bucket.micros));
+            tally.add(Slot::FreshRead(reader), Amount { count, micros });
         }
         let (count, micros) = (read(&self.unread), 0);
         tally.add(Slot::Unread, Amount { count, micros });

@@ -209,6 +209,22 @@ impl<'a> Nodes<'a> {
 }
 
 #[test]
+fn a_fresh_read_only_reaches_a_follower_that_has_the_position_of_the_leader() {
+    let (servers, agent) = cluster::<2>(&(keys() + fresh::FRESH));
+    agent.wait_for_status("the follower", |it| {
+        it.pools[0].servers[1].role == Role::Replica
+    });
+    run(async {
+        let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
+        servers[0].set_applied(Some(6));
+        for (applied, reader) in [(6, 1), (5, 0), (6, 1)] {
+            servers[1].set_applied(Some(applied));
+            assert_eq!(nodes.server_of(&client, READ).await, reader);
+        }
+    });
+}
+
+#[test]
 fn each_call_of_one_channel_is_routed() {
     let (servers, agent) = cluster::<3>(&keys());
     run(async {

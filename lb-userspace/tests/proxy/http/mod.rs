@@ -4,6 +4,7 @@ mod descriptors;
 mod faults;
 mod flows;
 mod forwarded_for;
+mod fresh;
 mod http2;
 mod imported;
 mod keepalives;

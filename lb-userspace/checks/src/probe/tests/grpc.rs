@@ -49,6 +49,7 @@ pub(super) async fn serve_health(
                     message = vec![0, 0, 0, 0, 2, 8, name.parse().unwrap()];
                     response = response.header("cluster_id", "c1");
                     trailers.insert("x-raft-term", 7.into());
+                    trailers.insert("x-raft-last-applied", 42.into());
                     trailers.insert("grpc-status", 0.into());
                 }
             }
@@ -72,7 +73,7 @@ pub(super) fn grpc_pool(address: SocketAddr, keys: &str) -> Pool {
     pool
 }
 
-async fn health_server() -> SocketAddr {
+pub(super) async fn health_server() -> SocketAddr {
     serve(|stream| serve_health(stream, false)).await
 }
 

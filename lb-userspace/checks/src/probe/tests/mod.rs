@@ -10,6 +10,7 @@ mod grpc;
 mod kept_connections;
 mod many_servers;
 mod messages;
+mod questions;
 mod secrets;
 mod send_proxy;
 mod systems;

@@ -56,3 +56,17 @@ async fn only_a_grpc_check_asks_for_http2() {
         "requires a client certificate",
     );
 }
+
+#[tokio::test]
+async fn a_question_for_the_position_has_the_tls_of_the_check() {
+    let (directory, authority) = (tempdir().unwrap(), Authority::new("ours"));
+    for (issuer, applied) in [(&authority, Some(42)), (&Authority::new("other"), None)] {
+        let mut pool = grpc_pool(
+            start_server(issuer, None).await,
+            "role.leader.service = '1'",
+        );
+        pool.check.tls = Some(trust_ca_file(authority.file(directory.path())));
+        let (questioner, _thread) = crate::probe::tests::questions::start(&pool);
+        assert_eq!(questioner.ask(Role::Leader).await.applied, applied);
+    }
+}

@@ -90,6 +90,7 @@ impl Metrics {
         services::write_services(&mut response, status, stats);
         services::write_requests(&mut response, stats);
         times::write_times(&mut response, &snapshot.times);
+        times::write_fresh_reads(&mut response, &snapshot.times);
         times::write_failures(&mut response, status);
         tls::write_tls(&mut response, &status.tls);
         let mut targets = self.totals.lock();

@@ -7,7 +7,7 @@ use lb_api::{
     CheckStatus, LastMinute, LoadStats, PeerStatus, QueueStatus, ReadsStatus, RequestCounts,
     RequestSummary, ServerRequests, TargetStats,
 };
-use lb_engine::traffic::{Amount, Measure, Slot, Tally, Totals, find_bucket};
+use lb_engine::traffic::{Amount, Measure, Reader, Slot, Tally, Totals, find_bucket};
 
 use super::text::write_labels;
 use super::*;
@@ -80,6 +80,7 @@ fn full_snapshot() -> Snapshot {
     status.services[0].last_minute = Some(LastMinute {
         all: failing.clone(),
         wait: None,
+        fresh_reads: None,
         servers: vec![ServerRequests {
             server: "n1".into(),
             all: failing,
@@ -99,6 +100,8 @@ fn totals(service: &str, servers: u32) -> Totals {
             Amount { count: 1, micros },
         );
     }
+    let (count, micros) = (3, 1500);
+    tally.add(Slot::FreshRead(Reader::Behind), Amount { count, micros });
     let all = Arc::new(tally);
     let servers = (1..=servers).map(|it| (format!("n{it}").into(), Arc::clone(&all)));
     Totals {
@@ -309,4 +312,17 @@ fn the_cost_of_a_scrape_is_linear() {
         time_for_1000 < time_for_100 * 40,
         "{time_for_100:?}, then {time_for_1000:?}"
     );
+}
+
+#[test]
+fn fresh_reads_are_counted_by_their_server() {
+    let mut response = Response::default();
+    times::write_fresh_reads(&mut response, &[totals("web", 1)]);
+    for line in [
+        r#"lb_service_fresh_reads_total{service="web",role="leader",reason="behind"} 3"#,
+        r#"lb_service_fresh_reads_total{service="web",role="follower",reason="current"} 0"#,
+        r#"lb_service_fresh_read_wait_seconds_total{service="web"} 0.0015"#,
+    ] {
+        assert!(response.text.contains(line), "{}", response.text);
+    }
 }

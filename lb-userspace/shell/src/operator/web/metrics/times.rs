@@ -1,7 +1,7 @@
 //! Metrics for the times and the failures of requests.
 
 use lb_api::{RequestSummary, Status};
-use lb_engine::traffic::{BOUNDS_US, Measure, Tally, Totals};
+use lb_engine::traffic::{BOUNDS_US, Measure, Reader, Slot, Tally, Totals};
 
 use super::text::{Response, Value, integer, write_labels};
 use super::{Kind, MetricInfo};
@@ -56,6 +56,34 @@ pub(super) fn write_times(response: &mut Response, totals: &[Totals]) {
         "Time at the server until the head of its answer, without waits in lb. Only after the first request of a kind.",
         &["service", "server", "kind"],
         servers.filter(|(_, tally, measure)| tally.buckets(*measure).next().is_some()),
+    );
+}
+
+/// Writes which servers have answered the fresh reads, for the services that have had any.
+pub(super) fn write_fresh_reads(response: &mut Response, totals: &[Totals]) {
+    let services = totals.iter().map(|it| (it.service.as_str(), &*it.all));
+    let services = services.filter(|(_, tally)| tally.sum_fresh_reads().count > 0);
+    let readers = services.clone().flat_map(|(name, tally)| {
+        Reader::ALL.map(|reader| {
+            let [role, reason] = match reader {
+                Reader::Follower => ["follower", "current"],
+                Reader::Behind => ["leader", "behind"],
+                Reader::NoPosition => ["leader", "no_position"],
+                Reader::NoFollower => ["leader", "no_follower"],
+            };
+            ([name, role, reason], tally.get(Slot::FreshRead(reader)))
+        })
+    });
+    response.group(&["service", "role", "reason"], readers).counter(
+        "lb_service_fresh_reads_total",
+        "Fresh reads that a follower or the leader has answered. The reason for the leader is behind, no_position or no_follower.",
+        |reads| integer(reads.count),
+    );
+    let waits = services.map(|(name, tally)| ([name], tally.sum_fresh_reads()));
+    response.group(&["service"], waits).counter(
+        "lb_service_fresh_read_wait_seconds_total",
+        "Time that these reads have waited in lb.",
+        |reads| Some(Value::Real(reads.micros as f64 / 1e6)),
     );
 }
 
