@@ -8,6 +8,7 @@ use std::time::Duration;
 use lb_config::{Pool, Server, Snat};
 use lb_engine::{CheckReport, Outcome};
 use serde_json::Value as Json;
+use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::check::{Check, CheckSettings};
@@ -31,6 +32,8 @@ pub struct Inspector {
     check: Check,
     list: Option<MemberListRequest>,
     peer: Peer,
+    /// The address for clients.
+    address: SocketAddr,
     timeout: Duration,
 }
 
@@ -44,6 +47,7 @@ impl Inspector {
             check,
             list,
             peer,
+            address: server.address,
             timeout: pool.check.timeout,
         }
     }
@@ -85,6 +89,14 @@ impl Inspector {
     /// Runs the health check once.
     pub async fn check(&self) -> CheckReport {
         self.check.run().await
+    }
+
+    /// Returns true if a check gets no answer while a client is connected, and sends nothing.
+    pub async fn is_blocked_by_silent_client(&self) -> bool {
+        let Ok(Ok(_client)) = timeout(self.timeout, TcpStream::connect(self.address)).await else {
+            return false;
+        };
+        self.check().await.outcome.is_timeout()
     }
 
     /// Returns true if the server has asked for the password in plain text, and has not got it.

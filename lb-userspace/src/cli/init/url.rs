@@ -17,7 +17,7 @@ use tracing::{error, info, warn};
 use super::ask::{self, ClientProtocol, Network, Pages, Survey};
 use super::conclude::{self, UrlPool};
 use super::plan::{Plan, PoolPlan};
-use super::target::{AccessOptions, Target};
+use super::target::{AccessOptions, Reads, Target};
 use super::{Failure, check_fresh_reads, http_files, invalid};
 
 /// Time between two attempts to examine a cluster that does not answer.
@@ -29,10 +29,14 @@ const LIST_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// the `stored` members, and gets another configuration with their first answer.
 pub(in crate::cli) fn configuration_for(
     url: &str,
-    access: AccessOptions,
+    mut access: AccessOptions,
     stored: Vec<Member>,
     (runtime, resolver): (&Runtime, &SystemResolver),
 ) -> Result<watch::Receiver<String>, Failure> {
+    // The followers that this option enables would otherwise give stale answers at the port for reads.
+    if access.fresh_reads {
+        access.reads.get_or_insert(Reads::Leader);
+    }
     let target = Target::parse(url, access).map_err(invalid)?;
     let Some(system) = target.system else {
         return Err(invalid(

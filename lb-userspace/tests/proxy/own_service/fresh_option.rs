@@ -55,6 +55,25 @@ fn nodes_without_a_position_are_shown_the_header() {
 }
 
 #[test]
+fn a_node_that_serves_one_connection_at_a_time_is_refused() {
+    let listener = TcpListener::bind("127.0.0.31:0").unwrap();
+    let url = format!("raft://{}", listener.local_addr().unwrap());
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut request = [0; 4096];
+            let _ = stream.read(&mut request);
+            let status = if request.starts_with(b"GET /primary ") {
+                200
+            } else {
+                404
+            };
+            let _ = stream.write_all(format!("HTTP/1.0 {status} -\r\n{HEADER}\r\n\r\n").as_bytes());
+        }
+    });
+    expect_no_start(&url, "one connection at a time");
+}
+
+#[test]
 fn the_position_of_a_system_does_not_count() {
     let silent = Port::new();
     expect_no_start(&format!("etcd://{}", silent.address), "remove the option");
@@ -75,7 +94,7 @@ fn a_url_only_gives_reads_to_the_followers_with_a_position() {
     let (mut agent, http, read_port) = agent_with_http(&cluster.url(""));
     agent.arguments.push("--fresh-reads".to_owned());
     agent.spawn();
-    expect_readers(&agent, &read_port, &cluster, &[1, 2]);
+    expect_readers(&agent, &read_port, &cluster, &[0]);
     let mut connection = BufReader::new(connect(http.address));
     let mut readers = Vec::new();
     wait_for("reads at a follower", || {

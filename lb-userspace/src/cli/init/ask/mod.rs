@@ -32,7 +32,7 @@ pub(super) use members::{Finding, ListUse, Members, Omission};
 pub(super) use network::{Network, peers};
 pub(super) use pages::{Answer, Pages, pages};
 pub(super) use ports::WRITE_PORT;
-pub(super) use positions::positions;
+pub(super) use positions::{FreshNode, positions};
 pub(super) use protocol::ClientProtocol;
 pub(super) use reach::Reach;
 pub(super) use variants::UNKNOWN_PATH;

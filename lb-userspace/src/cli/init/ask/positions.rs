@@ -1,4 +1,4 @@
-//! Asks the nodes for the position that `--fresh-reads` needs.
+//! Asks the nodes for what `--fresh-reads` needs.
 
 use futures_util::future::join_all;
 use lb_config::Endpoint;
@@ -7,9 +7,16 @@ use toml::Table;
 
 use super::Survey;
 
-/// Checks each server with these keys of `role`. Returns the leader and the replicas, each with true if
-/// it has reported a position.
-pub async fn positions(survey: &Survey, role: &Table) -> Vec<(Endpoint, bool)> {
+/// The leader, or a replica.
+pub struct FreshNode {
+    pub address: Endpoint,
+    pub has_position: bool,
+    /// True if it serves one connection at a time.
+    pub is_sequential: bool,
+}
+
+/// Checks each server with these keys of `role`. Returns those that have a role.
+pub async fn positions(survey: &Survey, role: &Table) -> Vec<FreshNode> {
     // A wrong login could lock the account.
     if survey.contact.needs_login() {
         return Vec::new();
@@ -17,9 +24,14 @@ pub async fn positions(survey: &Survey, role: &Table) -> Vec<(Endpoint, bool)> {
     let approach = &survey.contact.approach.with("role", role.clone());
     let servers = survey.members.resolved().into_iter();
     let checks = servers.map(|server| async move {
-        let report = approach.inspector(&server).ok()?.check().await.role?;
-        matches!(report.role, Role::Leader | Role::Replica)
-            .then(|| (server.line.address, report.applied.is_some()))
+        let inspector = approach.inspector(&server).ok()?;
+        let report = inspector.check().await.role;
+        let report = report.filter(|it| matches!(it.role, Role::Leader | Role::Replica))?;
+        Some(FreshNode {
+            address: server.line.address,
+            has_position: report.applied.is_some(),
+            is_sequential: inspector.is_blocked_by_silent_client().await,
+        })
     });
     join_all(checks).await.into_iter().flatten().collect()
 }

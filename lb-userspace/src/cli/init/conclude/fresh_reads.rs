@@ -1,7 +1,6 @@
 //! Decides whether the nodes suit `--fresh-reads`.
 
-use lb_config::Endpoint;
-
+use crate::cli::init::ask::FreshNode;
 use crate::cli::init::plan::{Plan, PoolPlan};
 use crate::cli::init::target::Reads;
 
@@ -23,14 +22,17 @@ pub fn check_system(pool: &PoolPlan) -> Result<(), String> {
 /// new leader has no position for a moment.
 ///
 /// # Errors
-/// No node has a position. The text says what to add.
-pub fn check_positions(
-    pool: &PoolPlan,
-    nodes: &[(Endpoint, bool)],
-) -> Result<Option<String>, String> {
+/// No node has a position, or all serve one connection at a time. The text says what to change.
+pub fn check_positions(pool: &PoolPlan, nodes: &[FreshNode]) -> Result<Option<String>, String> {
+    if !nodes.is_empty() && nodes.iter().all(|it| it.is_sequential) {
+        return Err("--fresh-reads: the nodes serve one connection at a time, but a read keeps its \
+                    connection while lb asks for the position on another one. Let them serve several at \
+                    once, in Python with ThreadingHTTPServer; or remove the option."
+            .to_owned());
+    }
     let fix = describe_fix(pool);
-    let lacking = nodes.iter().filter(|(_, has_position)| !has_position);
-    let lacking = Vec::from_iter(lacking.map(|(node, _)| node.to_string()));
+    let lacking = nodes.iter().filter(|it| !it.has_position);
+    let lacking = Vec::from_iter(lacking.map(|it| it.address.to_string()));
     let problem = format!("--fresh-reads: no position from {}", lacking.join(", "));
     match lacking.len() {
         0 if nodes.is_empty() => Ok(Some(format!(
