@@ -127,6 +127,8 @@ struct Machine {
     compiler: bool,
     /// True if the user's compiler has the LLVM that the linker needs.
     llvm_fits: bool,
+    /// True if the user's compiler is another one than the kernel programs are tested with.
+    is_untested: bool,
     linker: bool,
     missing_tools: Vec<(&'static str, &'static str)>,
     manager: Option<Manager>,
@@ -147,9 +149,11 @@ impl Machine {
         if purpose == Purpose::Benchmarks && !has_stream_module(root) {
             missing_tools.push(STREAM_MODULE);
         }
+        let own = Compiler::of_user();
         Self {
             compiler: is_own_system && Compiler::find().is_some(),
-            llvm_fits: Compiler::of_user().is_some(),
+            llvm_fits: own.is_some(),
+            is_untested: own.is_some_and(|it| !it.is_tested()),
             linker: is_own_system && find_linker().is_some(),
             missing_tools,
             manager: Manager::find(),
@@ -160,6 +164,9 @@ impl Machine {
     /// Returns the ways to get a compiler, the best way first.
     fn compiler_sources(&self) -> Vec<Source> {
         match (self.rustup, self.llvm_fits) {
+            (true, true) if self.is_untested => {
+                vec![Source::RustupToolchain, Source::RustupComponent]
+            }
             (true, true) => vec![Source::RustupComponent, Source::RustupToolchain],
             (true, false) => vec![Source::RustupToolchain],
             (false, _) => Vec::new(),
@@ -271,6 +278,16 @@ mod tests {
             ..fresh(None)
         };
         assert_eq!(machine.compiler_sources(), [Source::RustupToolchain]);
+    }
+
+    #[test]
+    fn the_tested_compiler_comes_before_another_one_with_the_same_llvm() {
+        let machine = Machine {
+            is_untested: true,
+            ..fresh(None)
+        };
+        let sources = [Source::RustupToolchain, Source::RustupComponent];
+        assert_eq!(machine.compiler_sources(), sources);
     }
 
     #[test]

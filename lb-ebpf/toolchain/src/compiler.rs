@@ -29,6 +29,23 @@ impl Compiler {
         Self::ask(&["rustc"])
     }
 
+    /// Returns true if its version is [`RUST`].
+    pub const fn is_tested(&self) -> bool {
+        self.is_tested
+    }
+
+    /// Returns a warning for any other version, because verifiers have rejected the output of new ones.
+    pub fn warn_if_untested(&self) -> Option<String> {
+        (!self.is_tested).then(|| {
+            format!(
+                "{} compiles the kernel program, which is only tested with Rust {RUST}; if a kernel \
+                 rejects it, run: rustup toolchain install {RUST} --profile minimal --component \
+                 rust-src && cargo clean",
+                self.program("rustc").display()
+            )
+        })
+    }
+
     fn select(candidates: impl Iterator<Item = Self>) -> Option<Self> {
         let usable = candidates.filter(|compiler| compiler.sysroot.join(SOURCES).exists());
         usable.min_by_key(|compiler| !compiler.is_tested)
@@ -122,6 +139,21 @@ mod tests {
         for (llvm, fits) in [("22.1.8", false), ("23.1.5", true), ("24.1.0", false)] {
             assert_eq!(rustc(RUST, llvm, Path::new("/usr")).is_some(), fits);
         }
+    }
+
+    #[test]
+    fn only_an_untested_version_gets_a_warning() {
+        let warning = |release| {
+            rustc(release, "23.1.5", Path::new("/usr"))
+                .unwrap()
+                .warn_if_untested()
+        };
+        assert_eq!(warning(RUST), None);
+        assert!(
+            warning("1.101.0")
+                .unwrap()
+                .contains(&format!("install {RUST} "))
+        );
     }
 
     #[test]
