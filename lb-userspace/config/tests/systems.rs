@@ -240,11 +240,11 @@ fn a_higher_max_lag_replaces_the_limit_of_the_system_and_resets_no_reader() {
         (
             "patroni",
             "role.max_lag = 104857600",
-            "?lag=104857600",
+            "/replica?lag=104857600",
             MoveIdle,
         ),
-        ("patroni", "role.max_lag = 1000", "?lag=16MB", Move),
-        ("patroni", own_path, "?lag=1GB", Move),
+        ("patroni", "role.max_lag = 1000", "/replica?lag=16MB", Move),
+        ("patroni", own_path, "/replica?lag=1GB", Move),
         ("postgresql", "role.max_lag = 104857600", "", MoveIdle),
     ] {
         let pool = format!("system = '{system}'\nserver = ['10.0.0.1']\n{keys}");
@@ -252,9 +252,11 @@ fn a_higher_max_lag_replaces_the_limit_of_the_system_and_resets_no_reader() {
         assert_eq!(config.services["write"].on_change, on_change, "{pool}");
         let role = config.pools.values().next().unwrap().role.as_ref().unwrap();
         assert!(role.max_lag.is_some());
-        if let lb_config::RoleSource::Paths { replica, .. } = &role.source {
-            assert_eq!(replica.as_ref().unwrap().path, format!("/replica{path}"));
-        }
+        let found = match &role.source {
+            lb_config::RoleSource::Paths { replica, .. } => replica.as_ref().unwrap().path.as_str(),
+            _ => "",
+        };
+        assert_eq!(found, path, "{pool}");
     }
 }
 
