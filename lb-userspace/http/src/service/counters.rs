@@ -23,6 +23,9 @@ const MEASURES: [Measure; 4] = [
 /// A further cause counts as the last one of these.
 const CAUSES_MAX: usize = 16;
 
+/// The failures with one cause, which the first of them sets.
+type CauseCount = (OnceLock<FailureCause>, AtomicU64);
+
 /// The count and the microseconds share a cache line, for which the threads of a service compete.
 #[derive(Debug, Default)]
 #[repr(align(16))]
@@ -43,7 +46,7 @@ pub struct RequestCounters {
     pub(crate) unread: AtomicU64,
     /// Each one is allocated at its first use, because the targets at layer 4 have counters, too.
     histograms: [OnceLock<Box<[Bucket; BOUNDS_US.len() + 1]>>; MEASURES.len()],
-    failures: OnceLock<Box<[(OnceLock<FailureCause>, AtomicU64); CAUSES_MAX]>>,
+    failures: OnceLock<Box<[CauseCount; CAUSES_MAX]>>,
     fresh_reads: OnceLock<Box<[Bucket; Reader::ALL.len()]>>,
 }
 
