@@ -23,6 +23,9 @@ pub(super) fn failing_requests(service: &ServiceStatus) -> Vec<Concern> {
         });
         return warnings.collect();
     }
+    // A server can still count as failing, while lb now answers because it has none.
+    let usual = all.usual_failure.as_deref().unwrap_or_default();
+    let failing = failing.filter(|_| !usual.starts_with("503 "));
     let failing = Vec::from_iter(failing.map(|it| it.server.as_str()));
     let (place, servers) = match failing.is_empty() {
         true => (String::new(), "the servers".to_owned()),

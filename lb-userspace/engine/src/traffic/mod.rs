@@ -5,7 +5,7 @@
 mod tally;
 mod window;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use lb_api::{LastMinute, ServerRequests};
 use lb_common::tables::target::TargetId;
 use lb_config::{PoolName, ServerName, ServiceName};
 pub use tally::{Amount, BOUNDS_US, FailureCause, Measure, Reader, Slot, Tally, find_bucket};
-use window::Window;
+use window::{MINUTE, Window};
 
 use crate::action::Notice;
 use crate::agent::Agent;
@@ -27,6 +27,10 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How long after a change of the leader its failures are still read. The requests at a replaced
 /// leader end after [`ELECTION_TIME`].
 const AFTERMATH: Duration = ELECTION_TIME.saturating_add(INTERVAL);
+
+/// More changes of the leader within a minute are no normal election. One election can have two: the loss
+/// of the leader, and the next leader.
+const CHANGES_MAX: usize = 4;
 
 /// The counters of the mode `http`, since their start.
 #[derive(Clone, Debug, Default)]
@@ -67,19 +71,24 @@ struct ServiceTraffic {
 #[derive(Debug, Default)]
 struct Elections {
     leader: Option<(SocketAddr, Option<u64>)>,
-    last_change: Option<Instant>,
+    has_had_leader: bool,
+    /// The changes within the last minute, the oldest first.
+    changes: VecDeque<Instant>,
 }
 
 impl Elections {
-    /// Returns true if the pool has just lost its leader, or has just got the next one.
+    /// Returns true if the pool has just lost its leader, or has just got the next one, and that is rare.
     fn update(&mut self, now: Instant, pool: &Pool) -> bool {
         let leader = pool.leader().map(|(it, term)| (it.server.address, term));
         // The first leader after the start was not elected, but only found.
-        if leader != self.leader && (self.leader.is_some() || self.last_change.is_some()) {
-            self.last_change = Some(now);
+        if leader != self.leader && self.has_had_leader {
+            self.changes.push_back(now);
         }
         self.leader = leader;
-        self.last_change.is_some_and(|at| now < at + AFTERMATH)
+        self.has_had_leader |= leader.is_some();
+        self.changes.retain(|&at| now < at + MINUTE);
+        self.changes.len() <= CHANGES_MAX
+            && self.changes.back().is_some_and(|&at| now < at + AFTERMATH)
     }
 }
 
@@ -163,8 +172,13 @@ impl ServiceTraffic {
                 notices.push(notice(name, &pool.name, server, window));
             }
         }
-        self.servers.retain(|name, window| {
-            window.first_sample().is_some() || pool.members.iter().any(|it| it.server.name == *name)
+        // A server that has left the pool is not to blame for further failures.
+        self.servers.retain(|server, window| {
+            let is_member = pool.members.iter().any(|it| it.server.name == *server);
+            if !is_member && window.summarize(INTERVAL).is_failing {
+                notices.push(notice(name, &pool.name, Some(server), &Window::default()));
+            }
+            is_member
         });
     }
 }

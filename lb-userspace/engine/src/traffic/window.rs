@@ -9,7 +9,7 @@ use lb_api::{FreshReads, RequestSummary, Times};
 use super::tally::{Measure, Tally};
 use crate::durations::ELECTION_TIME;
 
-const MINUTE: Duration = Duration::from_mins(1);
+pub(super) const MINUTE: Duration = Duration::from_mins(1);
 
 /// Fewer failures cause no warning.
 const FAILURES_MIN: u64 = 10;

@@ -152,6 +152,17 @@ fn an_election_causes_no_warning_but_its_failures_are_shown() {
 }
 
 #[test]
+fn a_leader_that_keeps_changing_hides_no_failures() {
+    let mut site = Site::new();
+    let mut notices = Vec::new();
+    for (leader, term) in [2, 3].into_iter().cycle().zip(6..12) {
+        site.elect(leader, term);
+        notices.extend(site.run(4, 0, 100));
+    }
+    assert!(notices[0].1.starts_with(FAILS), "{notices:?}");
+}
+
+#[test]
 fn failures_without_a_next_leader_cause_the_warning() {
     let mut site = Site::new();
     site.run(60, 1000, 0);
