@@ -325,7 +325,12 @@ fn print_pool(pool: &PoolStatus, concerns: &[Concern], out: &mut dyn Write) -> i
             wrap_for_terminal(&format!("note: {}", printable(note)))
         )?;
     }
-    if let Some(note) = &pool.read_note {
+    // Anything more urgent is at the top.
+    if let Some(note) = pool
+        .read_note
+        .as_ref()
+        .filter(|it| it.urgency == Urgency::Note)
+    {
         print_concern(note, out)?;
     }
     // Hide columns that would be empty.

@@ -131,6 +131,12 @@ impl Server {
         (report.role, report.term) = (role, Some(term));
     }
 
+    /// Runs `work` while no check gets an answer.
+    pub fn while_checks_hang<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _report = self.report.lock();
+        work()
+    }
+
     /// Sets the position for fresh reads.
     pub fn set_applied(&self, applied: Option<u64>) {
         self.report.lock().applied = applied;

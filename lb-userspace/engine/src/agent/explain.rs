@@ -260,8 +260,18 @@ fn explain_service(
         Mode::Http => "requests",
         _ => "connections",
     };
-    if serving.binary_search(&candidate.server).is_ok() {
-        return format!("gets new {what}");
+    let is_fresh = service.is_for_reads() && service.fresh_reads;
+    match (serving.binary_search(&candidate.server), candidate.role) {
+        (Ok(_), Role::Replica) if is_fresh => {
+            return "gets new reads if it shows the leader's position".to_owned();
+        }
+        (Ok(_), _) => return format!("gets new {what}"),
+        (Err(_), Role::Leader)
+            if is_fresh && candidate.usability == Usability::Up && service.pause.is_none() =>
+        {
+            return "gets the reads for which no follower shows its position".to_owned();
+        }
+        (Err(_), _) => {}
     }
     if agent.refuses_plain_text(service, candidate.server) {
         return "gets no new connections: the kernel path would bypass an IPsec policy".to_owned();

@@ -7,7 +7,7 @@ use lb_api::ServerState;
 use lb_config::{AdminState, InitState, PoolName, ReplicaTest, Server, Service};
 
 use crate::action::{Action, CheckInterval};
-use crate::durations::FAILURE_TIME;
+use crate::durations::{ELECTION_TIME, FAILURE_TIME};
 use crate::event::{CheckReport, Outcome, Role, RoleReport};
 use crate::fate::Row;
 use crate::pool::replication::Replication;
@@ -60,8 +60,8 @@ pub struct Member {
     pub last_check: Option<(CheckReport, Instant)>,
     /// How many checks in a row have had the HTTP status of the last one.
     same_status: u32,
-    /// In how many checks in a row it has claimed to lead, without the position for fresh reads.
-    leads_without_position: u32,
+    /// Since when its checks claim to lead, without the position for fresh reads.
+    leads_without_position: Option<Instant>,
     /// The HTTP status of the last check that it has failed with one. It is kept while the server leads.
     pub(crate) last_denial: Option<u16>,
     /// Values from its agent check.
@@ -144,7 +144,7 @@ impl Member {
             failing_tests: Vec::new(),
             last_check: None,
             same_status: 0,
-            leads_without_position: 0,
+            leads_without_position: None,
             last_denial: None,
             agent_check: AgentCheckState::default(),
             agent_check_error: None,
@@ -231,16 +231,17 @@ impl Member {
         self.last_denial = report.http_status.or(self.last_denial);
         self.leads_without_position = match &report.role {
             Some(it) if it.role == Role::Leader && it.applied.is_none() => {
-                self.leads_without_position.saturating_add(1)
+                self.leads_without_position.or(Some(now))
             }
-            _ => 0,
+            _ => None,
         };
         self.last_check = Some((report, now));
     }
 
     /// Returns true if it leads without a position for longer than a new leader usually does.
-    pub(crate) const fn lacks_position(&self) -> bool {
-        self.leads_without_position >= LASTING_CHECKS
+    pub(crate) fn lacks_position(&self) -> bool {
+        let times = self.leads_without_position.zip(self.last_check.as_ref());
+        times.is_some_and(|(since, &(_, last))| last >= since + ELECTION_TIME)
     }
 
     /// Returns how many checks in a row, including a new one, have had its HTTP status.

@@ -16,6 +16,9 @@ use lb_engine::KnownLeader;
 const MISSES_MAX: u8 = 5;
 const SKIP_TIME: Duration = Duration::from_secs(1);
 
+/// With a shorter [`Proof::patience`], reads would leave followers that are only a little slower than the leader.
+const PATIENCE_MIN: Duration = Duration::from_millis(20);
+
 /// Why a server does not get a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Doubt {
@@ -27,6 +30,8 @@ pub(crate) enum Doubt {
     NoLeaderPosition,
     /// The follower has a newer term, or says that it leads.
     NewerTerm,
+    /// The follower has not answered within [`Proof::patience`], and another one is available.
+    Slow,
     /// The follower has not reached the leader's position within `catch_up_time`.
     Behind,
     /// The follower's answer has failed, lacks the position, or has an older term or another identity.
@@ -65,6 +70,11 @@ impl Proof {
         }
     }
 
+    /// Returns how long after the leader a follower may give its first answer, if another one is available.
+    pub(crate) fn patience(&self) -> Duration {
+        self.catch_up_time.max(PATIENCE_MIN)
+    }
+
     /// Begins an attempt. Returns true if the leader must be asked. A follower is asked in any case.
     pub(crate) fn begin(&mut self, known: &KnownLeader, is_at_leader: bool) -> bool {
         if is_at_leader || self.known.as_ref() != Some(known) {
@@ -75,7 +85,7 @@ impl Proof {
         self.mark.is_none()
     }
 
-    /// Judges the answers of the servers that were asked.
+    /// Judges the answers that have arrived. Without a follower's, the verdict is only about the leader.
     pub(crate) fn judge(
         &mut self,
         leader: Option<Position>,

@@ -257,8 +257,8 @@ impl Search {
                 Ok(lease) => Next::Send(lease),
                 Err(_) => pause,
             },
-            Doubt::Unfit if self.avoid(server) => self.next(servers, now),
-            Doubt::Unfit => pause,
+            Doubt::Slow | Doubt::Unfit if self.avoid(server) => self.next(servers, now),
+            Doubt::Slow | Doubt::Unfit => pause,
         }
     }
 
@@ -270,6 +270,16 @@ impl Search {
     ) -> Option<S::Lease> {
         self.select(servers, &[&self.tried[..], &[present]].concat())
             .ok()
+    }
+
+    /// Returns a further server for reads, to which a fresh read could move from the `present` one.
+    pub(crate) fn select_follower<S: Servers>(
+        &self,
+        servers: &S,
+        present: SocketAddr,
+    ) -> Option<S::Lease> {
+        let others = [&self.tried[..], &self.avoided, &[present]].concat();
+        servers.select(Targets::Reads, &others).ok()
     }
 
     fn select<S: Servers>(&self, servers: &S, tried: &[SocketAddr]) -> Result<S::Lease, NoServer> {

@@ -43,6 +43,8 @@ pub(crate) struct Attempt<'a> {
     pub(super) fresh: Option<&'a FreshRead>,
     /// Selects the server for the next attempt. Returns false if no other one is available now.
     pub(super) select_other: &'a dyn Fn() -> bool,
+    /// The same for a fresh read, which must not fall back to the leader.
+    pub(super) select_follower: &'a dyn Fn() -> bool,
 }
 
 /// How an attempt has ended.

@@ -85,6 +85,10 @@ async fn make_attempts<S: Sender>(
                 .map(|it| other.set(Some(it)))
                 .is_some()
         };
+        let select_follower = || {
+            let follower = search.select_follower(request, server);
+            follower.map(|it| other.set(Some(it))).is_some()
+        };
         let attempt = Attempt {
             request,
             server,
@@ -93,6 +97,7 @@ async fn make_attempts<S: Sender>(
             needs_new_connection: search.needs_new_connection(),
             fresh,
             select_other: &select_other,
+            select_follower: &select_follower,
         };
         let (failure, answer) = match sender.send(&attempt).await {
             Outcome::Answered(answer) => {
@@ -106,7 +111,13 @@ async fn make_attempts<S: Sender>(
                 is_repeat = false;
                 let now = Instant::now();
                 request.stopwatch.restart(now);
-                next = search.after_doubt(request, (doubt, server), now);
+                next = match other.take() {
+                    Some(follower) => {
+                        search.avoid(server);
+                        Next::Send(follower)
+                    }
+                    None => search.after_doubt(request, (doubt, server), now),
+                };
                 continue;
             }
             Outcome::Failed(Failure::Closed | Failure::Lost | Failure::TimedOut, _)
@@ -159,6 +170,7 @@ async fn wait(
         next = match next {
             Next::Send(lease) => return Ok(lease),
             Next::GiveUp(error) => return Err(error),
+            Next::Pause(_) if fresh.is_some_and(|it| !it.may_wait()) => return Err(OwnError::FULL),
             Next::AwaitCheck(end) => {
                 let _ = request
                     .wait(timeout_at(end.into(), balancer.await_check(last_target)))
@@ -214,7 +226,11 @@ impl Request<'_> {
                 drop(own);
                 self.select(Targets::Route, &[]).ok()
             }
-            Doubt::NoLeader | Doubt::NoLeaderPosition | Doubt::Behind | Doubt::Unfit => None,
+            Doubt::NoLeader
+            | Doubt::NoLeaderPosition
+            | Doubt::Slow
+            | Doubt::Behind
+            | Doubt::Unfit => None,
         };
         suspect.inspect(|lease| lease.report(ClientFailure::TurnedAway));
     }

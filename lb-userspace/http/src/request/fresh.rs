@@ -2,15 +2,15 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Instant;
 
+use lb_checks::probe::questions::Position;
 use lb_engine::Role;
 use lb_engine::traffic::Reader;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 
 use super::{Attempt, Outcome, Request};
 use crate::decision::fresh::{Doubt, Proof, Verdict};
@@ -25,6 +25,7 @@ pub(super) struct FreshRead {
     /// Why the last follower has not got it.
     miss: Cell<Option<Doubt>>,
     is_at_leader: Cell<bool>,
+    is_waiting: Cell<bool>,
 }
 
 impl FreshRead {
@@ -42,6 +43,7 @@ impl FreshRead {
             proof: RefCell::new(Proof::new(cluster.catch_up_time())),
             miss: Cell::new(miss),
             is_at_leader: Cell::new(false),
+            is_waiting: Cell::new(false),
         }))
     }
 
@@ -52,7 +54,7 @@ impl FreshRead {
                 .cluster
                 .leader()
                 .ok_or(Outcome::Doubted(Doubt::NoLeader))?;
-            let mut questions = pin!(self.ask(&leader, attempt.server));
+            let mut questions = pin!(self.ask(&leader, attempt));
             // A dead server would keep the read until the timeout of its question.
             let result = poll_fn(|context| {
                 let is_current = self
@@ -72,36 +74,63 @@ impl FreshRead {
         }
     }
 
-    async fn ask(&self, leader: &Leader, server: SocketAddr) -> Result<(), Doubt> {
-        let (cluster, is_at_leader) = (&self.cluster, server == leader.server);
+    async fn ask(&self, leader: &Leader, attempt: &Attempt<'_>) -> Result<(), Doubt> {
+        let (cluster, server) = (&self.cluster, attempt.server);
+        let is_at_leader = server == leader.server;
         self.is_at_leader.set(is_at_leader);
         let needs_leader = self.proof.borrow_mut().begin(&leader.known, is_at_leader);
         let of_leader = needs_leader.then(|| cluster.ask(leader.server, Role::Leader));
         let of_follower = (!is_at_leader).then(|| cluster.ask(server, Role::Replica));
-        let (mut of_leader, mut of_follower) =
-            (receive(of_leader).await, receive(of_follower).await);
-        let result = loop {
-            let verdict = self.proof.borrow_mut().judge(
-                of_leader.take(),
-                of_follower.as_ref(),
-                Instant::now(),
-            );
-            match verdict {
-                Verdict::Fresh => break Ok(()),
-                Verdict::Doubt(doubt) => break Err(doubt),
-                Verdict::AskAgain(end) => {
-                    match timeout_at(end.into(), cluster.ask(server, Role::Replica)).await {
-                        Ok(answer) => of_follower = Some(answer),
-                        Err(_) => break Err(Doubt::Behind),
-                    }
-                }
+        if let Some(answer) = of_leader {
+            let answer = answer.await;
+            if let Verdict::Doubt(doubt) =
+                self.proof
+                    .borrow_mut()
+                    .judge(Some(answer), None, Instant::now())
+            {
+                return Err(doubt);
             }
-        };
-        if !is_at_leader {
-            cluster.record(server, result, Instant::now());
-            self.miss.set(result.err());
         }
+        let Some(first) = of_follower else {
+            return Ok(());
+        };
+        let result = self.await_follower(first, attempt).await;
+        cluster.record(server, result, Instant::now());
+        self.miss.set(result.err());
         result
+    }
+
+    async fn await_follower(
+        &self,
+        first: impl Future<Output = Position>,
+        attempt: &Attempt<'_>,
+    ) -> Result<(), Doubt> {
+        let mut first = pin!(first);
+        let patience = self.proof.borrow().patience();
+        let mut answer = match timeout(patience, first.as_mut()).await {
+            Ok(answer) => answer,
+            Err(_) if (attempt.select_follower)() => return Err(Doubt::Slow),
+            Err(_) => first.await,
+        };
+        loop {
+            let verdict = self
+                .proof
+                .borrow_mut()
+                .judge(None, Some(&answer), Instant::now());
+            let end = match verdict {
+                Verdict::Fresh => return Ok(()),
+                Verdict::Doubt(doubt) => return Err(doubt),
+                Verdict::AskAgain(end) => end,
+            };
+            let next = timeout_at(end.into(), self.cluster.ask(attempt.server, Role::Replica));
+            answer = next.await.or(Err(Doubt::Behind))?;
+        }
+    }
+
+    /// Counts it as waiting until its end. Returns false if `max_queue` others already wait.
+    pub(super) fn may_wait(&self) -> bool {
+        self.is_waiting.update(|it| it || self.cluster.begin_wait());
+        self.is_waiting.get()
     }
 
     /// Counts it, after the server of its last attempt has answered.
@@ -109,7 +138,7 @@ impl FreshRead {
         let reader = match self.miss.get() {
             _ if !self.is_at_leader.get() => Reader::Follower,
             Some(Doubt::Behind) => Reader::Behind,
-            Some(Doubt::Unfit | Doubt::NewerTerm) => Reader::NoPosition,
+            Some(Doubt::Slow | Doubt::Unfit | Doubt::NewerTerm) => Reader::NoPosition,
             _ => Reader::NoFollower,
         };
         let counters = &request.settings.state.counters;
@@ -124,6 +153,10 @@ impl FreshRead {
     }
 }
 
-async fn receive<T>(answer: Option<impl Future<Output = T>>) -> Option<T> {
-    Some(answer?.await)
+impl Drop for FreshRead {
+    fn drop(&mut self) {
+        if self.is_waiting.get() {
+            self.cluster.end_wait();
+        }
+    }
 }

@@ -21,6 +21,9 @@ pub(crate) struct Cluster {
 #[derive(Default)]
 struct State {
     catch_up_time: Duration,
+    max_queue: u32,
+    /// The reads that have found no server, and ask again.
+    waiting: u32,
     /// By the address to which requests go.
     nodes: HashMap<SocketAddr, Node>,
     leader: Option<Arc<Leader>>,
@@ -56,6 +59,7 @@ impl Cluster {
         });
         let mut state = self.state.lock();
         state.catch_up_time = service.catch_up_time.unwrap_or_default();
+        state.max_queue = service.max_queue;
         state.nodes = nodes.collect();
         let known = state.leader.as_ref().map(|it| it.known.clone());
         state.set_leader(known);
@@ -77,6 +81,18 @@ impl Cluster {
 
     pub(crate) fn catch_up_time(&self) -> Duration {
         self.state.lock().catch_up_time
+    }
+
+    /// Returns false if too many reads wait. Otherwise, the caller must call [`Self::end_wait`] later.
+    pub(crate) fn begin_wait(&self) -> bool {
+        let mut state = self.state.lock();
+        let has_room = state.waiting < state.max_queue;
+        state.waiting += u32::from(has_room);
+        has_room
+    }
+
+    pub(crate) fn end_wait(&self) {
+        self.state.lock().waiting -= 1;
     }
 
     /// Calls [`Questioner::ask`]. A server that a reload has removed gives no answer.

@@ -9,6 +9,9 @@ use super::*;
 
 pub(super) const FRESH: &str = "fresh_reads = true\n";
 
+/// On a busy machine, a read would leave a follower after the default time.
+const PATIENT: &str = "catch_up_time = '1s'";
+
 /// The servers of a cluster, and all connections that they have accepted. A read opens a connection
 /// before it is known whether that server gets it.
 struct Site {
@@ -49,13 +52,7 @@ impl Site {
             self.connections
                 .extend(server.try_accept().map(|it| (index, it)));
         }
-        let has_request = |stream: &TcpStream| {
-            stream.set_nonblocking(true).unwrap();
-            let has_data = matches!(stream.peek(&mut [0]), Ok(1));
-            stream.set_nonblocking(false).unwrap();
-            has_data
-        };
-        let (index, stream) = self.connections.iter().find(|it| has_request(&it.1))?;
+        let (index, stream) = self.connections.iter().find(|it| has_data(&it.1))?;
         read(stream);
         send(stream, OK_AND_KEEP);
         Some(*index)
@@ -102,6 +99,13 @@ impl Site {
     }
 }
 
+fn has_data(stream: &TcpStream) -> bool {
+    stream.set_nonblocking(true).unwrap();
+    let has_data = matches!(stream.peek(&mut [0]), Ok(1));
+    stream.set_nonblocking(false).unwrap();
+    has_data
+}
+
 fn has_concern(status: &Status, urgency: Urgency, text: &str) -> bool {
     let mut concerns = status.concerns.iter();
     concerns.any(|it| it.urgency == urgency && format!("{} {}", it.what, it.mend).contains(text))
@@ -109,7 +113,7 @@ fn has_concern(status: &Status, urgency: Urgency, text: &str) -> bool {
 
 #[test]
 fn a_read_goes_to_a_follower_with_the_position_of_the_leader_or_else_to_the_leader() {
-    let mut site = Site::start("");
+    let mut site = Site::start(PATIENT);
     assert_eq!(site.readers(4), [1, 1, 2, 2]);
     site.set_positions([6, 5, 7]);
     assert_eq!(site.readers(4), [0, 0, 2, 2]);
@@ -166,6 +170,11 @@ fn followers_that_keep_missing_the_time_are_skipped_and_the_status_says_so() {
             .lb(&["status"])
             .contains("100 of 100 at the leader")
     );
+    let explanation = site.agent.lb(&["explain", "p/n1"]);
+    assert!(
+        explanation.contains("for which no follower"),
+        "{explanation}"
+    );
     site.set_positions([6, 6, 6]);
     wait_for("reads at followers", || {
         (site.readers(2) == [1, 2]).then_some(())
@@ -173,8 +182,36 @@ fn followers_that_keep_missing_the_time_are_skipped_and_the_status_says_so() {
 }
 
 #[test]
+fn a_follower_that_does_not_answer_leaves_its_reads_to_the_other_one() {
+    let site = Site::start(PATIENT);
+    site.servers[1].while_checks_hang(|| {
+        let client = ask(&site.agent, GET);
+        let (_, stream, _) = receive(&site.servers[2..]);
+        for _ in 0..3 {
+            send(&stream, OK_AND_KEEP);
+            expect_status(&client, 200);
+            send(&client, GET);
+            read(&stream);
+        }
+    });
+}
+
+#[test]
+fn max_queue_limits_the_reads_that_ask_again() {
+    let mut site = Site::start("max_queue = 1");
+    for _ in 0..2 {
+        site.servers[0].set_applied(None);
+        let readers = [(); 2].map(|()| ask(&site.agent, GET));
+        let refused = wait_for("an answer", || readers.iter().position(has_data));
+        assert!(expect_status(&readers[refused], 503).contains("connection_limit_reached"));
+        site.servers[0].set_applied(Some(5));
+        site.answer(&readers[1 - refused]);
+    }
+}
+
+#[test]
 fn while_the_leader_is_drained_a_read_waits_for_the_followers() {
-    let mut site = Site::start("");
+    let mut site = Site::start(PATIENT);
     site.agent.lb(&["drain", "p/n1"]);
     assert_eq!(site.readers(2), [1, 2]);
     site.set_positions([6, 5, 5]);
@@ -185,7 +222,7 @@ fn while_the_leader_is_drained_a_read_waits_for_the_followers() {
 
 #[test]
 fn a_read_waits_for_an_election_and_for_the_first_entry_of_the_new_leader() {
-    let mut site = Site::start("");
+    let mut site = Site::start(PATIENT);
     site.servers[0].set_role(REPLICA);
     let reader = site.waiting_read();
     site.servers[1].set_applied(None);
@@ -202,7 +239,7 @@ fn a_read_waits_for_an_election_and_for_the_first_entry_of_the_new_leader() {
 
 #[test]
 fn a_follower_with_a_newer_term_keeps_the_read_from_the_replaced_leader() {
-    let mut site = Site::start("");
+    let mut site = Site::start(PATIENT);
     for (server, role) in site.servers.iter().zip([LEADER, REPLICA, REPLICA]) {
         server.set_role_in_term(role, 1);
     }
@@ -231,7 +268,7 @@ fn without_a_position_of_the_leader_the_status_names_the_header() {
 
 #[test]
 fn a_position_does_not_count_for_a_later_connection() {
-    let mut site = Site::start("catch_up_time = '0s'");
+    let mut site = Site::start(PATIENT);
     assert_eq!(site.readers(2), [1, 2]);
     // Both followers restart with less data.
     site.set_positions([5, 0, 0]);
