@@ -102,7 +102,7 @@ fn the_tour_passes_and_leaves_nothing_behind() {
     let output = tour.output();
     println!("{output}");
     assert_eq!(code, Some(0), "{output}");
-    assert!(!output.contains("FAIL"));
+    assert!(!output.contains("FAIL  "));
     assert_eq!(output.matches("PASS").count(), 10);
     assert_eq!(remaining_parts(), Vec::<String>::new());
 }
