@@ -224,6 +224,8 @@ pub enum Notice {
     WaitEnded {
         /// The service.
         service: ServiceLabel,
+        /// True if requests have waited, and not connections.
+        has_requests: bool,
         /// How many connections have waited, and for how long.
         wait: Wait,
     },
@@ -430,7 +432,11 @@ impl fmt::Display for Notice {
                 out,
                 "service {service} moves its idle sessions away from {pool}/{server}: {reason}"
             ),
-            Self::WaitEnded { service, wait } => {
+            Self::WaitEnded {
+                service,
+                has_requests,
+                wait,
+            } => {
                 let Wait {
                     resumed_after,
                     longest,
@@ -443,17 +449,22 @@ impl fmt::Display for Notice {
                 let time = |duration: &Duration| {
                     humantime::format_duration(Duration::from_millis(duration.as_millis() as u64))
                 };
+                let what = if *has_requests {
+                    "request"
+                } else {
+                    "connection"
+                };
                 let plural = if *connections == 1 { "" } else { "s" };
                 write!(out, "service {}", label(service))?;
                 match resumed_after {
                     Some(after) => write!(
                         out,
-                        " resumed after {}, {connections} connection{plural} waited, ",
+                        " resumed after {}, {connections} {what}{plural} waited, ",
                         time(after)
                     ),
                     None => write!(
                         out,
-                        ": {connections} connection{plural} waited for up to {}, ",
+                        ": {connections} {what}{plural} waited for up to {}, ",
                         time(longest)
                     ),
                 }?;

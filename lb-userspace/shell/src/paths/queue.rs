@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use lb_config::{Config, Route, Service, ServiceLabel, wildcard_of};
+use lb_config::{Config, Mode, Route, Service, ServiceLabel, wildcard_of};
 use lb_engine::Notice;
 use lb_engine::queue::{
     Admitter, Attempt, Connection, QueueLimits, Queues, ROUND, Stage, TimestampChange, Wait,
@@ -39,7 +39,8 @@ pub struct ConnectionQueue {
 /// The part of the configuration that the thread needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct QueueSettings {
-    names: BTreeMap<SocketAddr, ServiceLabel>,
+    /// Each with true in the mode `http`.
+    names: BTreeMap<SocketAddr, (ServiceLabel, bool)>,
     limits: BTreeMap<SocketAddr, QueueLimits>,
     wildcards: BTreeMap<SocketAddr, Vec<SocketAddr>>,
     needs: ProgramNeeds,
@@ -72,7 +73,12 @@ impl QueueSettings {
         let names = config.services.values();
         Self {
             names: names
-                .map(|service| (service.listen, service.label()))
+                .map(|service| {
+                    (
+                        service.listen,
+                        (service.label(), service.mode == Mode::Http),
+                    )
+                })
                 .collect(),
             limits: limits.collect(),
             wildcards: config.wildcard_listeners(),
@@ -308,8 +314,12 @@ impl QueueWorker {
             self.without_server.send_replace(services);
         }
         for wait in ended {
-            if let Some(service) = self.settings.names.get(&wait.service).cloned() {
-                (self.report)(&Notice::WaitEnded { service, wait });
+            if let Some((service, has_requests)) = self.settings.names.get(&wait.service).cloned() {
+                (self.report)(&Notice::WaitEnded {
+                    service,
+                    has_requests,
+                    wait,
+                });
             }
         }
     }

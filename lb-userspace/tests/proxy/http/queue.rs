@@ -39,3 +39,17 @@ fn a_request_whose_server_refuses_it_has_not_given_up() {
     expect_status(&client, 200);
     agent.wait_for_queue(|queue| (queue.waiting, queue.abandoned) == (0, 0));
 }
+
+#[test]
+fn the_event_after_an_election_counts_requests() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    servers[0].set_role(REPLICA);
+    wait_for_leader(&agent, None);
+    let client = ask(&agent, PUT);
+    agent.wait_for_queue(|queue| queue.waiting == 1);
+    servers[0].set_role(LEADER);
+    reply(&servers, OK);
+    expect_status(&client, 200);
+    let has_event = || agent.lb(&["events"]).contains("1 request waited");
+    wait_for("the event", || has_event().then_some(()));
+}
