@@ -43,9 +43,10 @@ fn beyond_the_budget_the_request_that_has_stalled_longest_is_reset() {
     agent.lb(&["resume", "s"]);
     let server = wait_for("the write", || {
         let server = servers[0].try_accept()?;
-        try_read(&server)
-            .is_ok_and(|it| it == PUT)
-            .then_some(server)
+        // Late reads can overtake the queue, and reading their large heads would take too long.
+        let mut first = [0];
+        let is_write = server.peek(&mut first).is_ok() && first == *b"P";
+        (is_write && read(&server) == PUT).then_some(server)
     });
     send(&server, OK);
     expect_status(&small, 200);
