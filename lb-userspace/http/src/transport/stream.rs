@@ -9,6 +9,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{READ_MAX, ServerSocket, Socket};
 
+/// After so many bytes of a server, the streams get their turn. Until they take their frames, h2 needs a few
+/// hundred bytes for each one, however small it is.
+const BURST_MAX: usize = 128 << 10;
+
 /// Returns the number of bytes that it has read.
 fn poll_fill(
     socket: &Socket,
@@ -82,6 +86,8 @@ pub(crate) struct ServerStream {
     /// A server can answer early, and close its socket in the middle of an upload. So this error is only
     /// reported after all that it has sent.
     write_error: Option<io::Error>,
+    /// The bytes that were read since the task has last waited.
+    burst: usize,
 }
 
 impl ServerStream {
@@ -89,6 +95,7 @@ impl ServerStream {
         Self {
             server,
             write_error: None,
+            burst: 0,
         }
     }
 }
@@ -99,7 +106,13 @@ impl AsyncRead for ServerStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let burst = std::mem::take(&mut self.burst);
+        if burst >= BURST_MAX {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         let length = ready!(poll_fill(&self.server.socket, context, buffer))?;
+        self.burst = burst + length;
         Poll::Ready(
             self.write_error
                 .take_if(|_| length == 0)
