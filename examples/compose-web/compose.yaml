@@ -1,6 +1,6 @@
 services:
   lb:
-    image: lb:0.8.0
+    image: lb:0.9.0
     ports: ["8080:80", "8404:8404"]
     volumes: [".:/etc/lb:ro"]
 

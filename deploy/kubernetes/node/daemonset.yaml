@@ -52,7 +52,7 @@ spec:
       hostPID: true
       containers:
         - name: lb
-          image: lb:0.8.0
+          image: lb:0.9.0
           securityContext:
             capabilities:
               drop: [ALL]

@@ -23,7 +23,7 @@ fn the_image_replaces_that_of_haproxy() {
         return;
     }
     let project = Project::new("compose-haproxy", "haproxy", DataPath::Proxy);
-    let check = r#"docker run --rm -v "$PWD:/usr/local/etc/haproxy:ro" lb:0.8.0 check"#;
+    let check = r#"docker run --rm -v "$PWD:/usr/local/etc/haproxy:ro" lb:0.9.0 check"#;
     let check = documented(MANUAL, check).replace("--rm", "--rm -e STATS_PASSWORD=a");
     assert!(project.run(&check).contains("haproxy.cfg: valid"));
     project.up();

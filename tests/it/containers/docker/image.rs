@@ -13,7 +13,7 @@ use super::{CLIENT_TIMEOUT, MANUAL, documented, start_docker};
 const ON_HOST_NETWORK: &str = r"docker run -d --name lb --network host \
     --cap-drop ALL --cap-add NET_ADMIN --cap-add NET_RAW --cap-add SYS_ADMIN \
     -v /sys/fs/bpf:/sys/fs/bpf -v /etc/lb:/etc/lb:ro -v /run/lb:/run/lb \
-    -v lb-state:/var/lib/lb lb:0.8.0";
+    -v lb-state:/var/lib/lb lb:0.9.0";
 
 /// Starts a server on the lab's other host, and writes a configuration for it. The checks use
 /// another port, so each connection that the server gets comes from a client.
@@ -80,7 +80,7 @@ fn the_image_selects_the_data_path_that_its_options_allow() {
         ),
     ] {
         host.run(&format!(
-            "docker run -d --name lb -p 80:80 -v /etc/lb:/etc/lb:ro {options} lb:0.8.0"
+            "docker run -d --name lb -p 80:80 -v /etc/lb:/etc/lb:ro {options} lb:0.9.0"
         ));
         host.wait_for_output("docker logs lb 2>&1", |log| log.contains(line));
         exchange(&connect(
@@ -92,7 +92,7 @@ fn the_image_selects_the_data_path_that_its_options_allow() {
     }
     let files = "/etc/ssl/certs/ca-certificates.crt /usr/share/doc/lb/LICENSE-MIT \
                  /usr/share/doc/lb/THIRD-PARTY-LICENSES";
-    let texts = host.run(&format!("docker run --rm lb:0.8.0 sh -c 'cat {files}'"));
+    let texts = host.run(&format!("docker run --rm lb:0.9.0 sh -c 'cat {files}'"));
     assert!(texts.contains("BEGIN CERTIFICATE") && texts.contains("Permission is hereby granted"));
     assert!(texts.contains("\naya-ebpf v") && texts.contains("Tokio Contributors"));
 }
