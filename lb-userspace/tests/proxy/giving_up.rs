@@ -132,7 +132,8 @@ fn give_up_a_very_long_request() -> Option<Duration> {
     client.set_write_timeout(Some(CLIENT_TIMEOUT)).unwrap();
     let error = io::copy(&mut io::repeat(b'x'), &mut client).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::WouldBlock);
-    drop(client);
+    // A close would send no FIN while the child of another test, before its exec, has a copy of the socket.
+    client.shutdown(Shutdown::Write).unwrap();
     let promoted_at = Instant::now();
     server.set_role(LEADER);
     // Only reading on reveals the FIN, and that begins when a server has accepted.

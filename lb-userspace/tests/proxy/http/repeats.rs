@@ -1,5 +1,6 @@
 //! Which requests wait, and which are sent again.
 
+use std::net::Shutdown;
 use std::thread;
 use std::time::Duration;
 
@@ -248,7 +249,8 @@ fn a_fin_behind_an_unread_body_leaves_that_body_incomplete() {
     send(&client, &large_put(400_000));
     agent.wait_for_queue(|queue| queue.waiting == 1);
     thread::sleep(LATE);
-    drop(client);
+    // A close would send no FIN while the child of another test, before its exec, has a copy of the socket.
+    client.shutdown(Shutdown::Write).unwrap();
     servers[0].set_role(LEADER);
     assert!(try_read(&servers[0].accept()).is_err());
 }
