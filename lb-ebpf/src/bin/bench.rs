@@ -16,11 +16,13 @@
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::xdp_action::{XDP_ABORTED, XDP_DROP, XDP_PASS, XDP_TX};
-use aya_ebpf::bindings::{__sk_buff, BPF_F_PSEUDO_HDR, TC_ACT_UNSPEC};
-use aya_ebpf::helpers::generated::{bpf_ktime_get_ns, bpf_l4_csum_replace, bpf_redirect};
-use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, map, xdp};
+use aya_ebpf::bindings::{__sk_buff, BPF_F_INGRESS, BPF_F_PSEUDO_HDR, TC_ACT_UNSPEC};
+use aya_ebpf::helpers::generated::{
+    bpf_clone_redirect, bpf_ktime_get_ns, bpf_l4_csum_replace, bpf_redirect,
+};
+use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, map, socket_filter, xdp};
 use aya_ebpf::maps::{Array, HashMap, PerCpuArray, ProgramArray};
-use aya_ebpf::programs::{SockAddrContext, SockContext, TcContext, XdpContext};
+use aya_ebpf::programs::{SkBuffContext, SockAddrContext, SockContext, TcContext, XdpContext};
 use lb_common::tables::flow::{Flow, FlowKey};
 use lb_common::wire::addr::{Ipv4, Ipv6};
 
@@ -498,6 +500,40 @@ pub fn bench_rewrite_tc(context: TcContext) -> i32 {
         Some(()) => send_back(&context),
         None => TC_ACT_UNSPEC,
     }
+}
+
+/// Like [`bench_rewrite_tc`], but passes each SYN to the host, and translates a copy of it: the least
+/// work that lets the host's firewall see a new connection. The firewall's verdict is ignored.
+#[classifier]
+pub fn bench_rewrite_behind_firewall_tc(context: TcContext) -> i32 {
+    let skb = context.as_ptr().cast::<__sk_buff>();
+    // SAFETY: the context is the one that the kernel called us with, and nothing refers to the packet.
+    unsafe {
+        if is_initial_syn(&context) && (*skb).mark == 0 {
+            (*skb).mark = 1;
+            bpf_clone_redirect(skb, (*skb).ifindex, BPF_F_INGRESS.into());
+            return TC_ACT_UNSPEC;
+        }
+    }
+    match rewrite(&context) {
+        Some(()) => send_back(&context),
+        None => TC_ACT_UNSPEC,
+    }
+}
+
+/// Keeps a listener from answering the SYNs of [`bench_rewrite_behind_firewall_tc`].
+#[socket_filter]
+pub fn bench_drop_all(_: SkBuffContext) -> i64 {
+    0
+}
+
+#[inline(always)]
+fn is_initial_syn(context: &TcContext) -> bool {
+    const FLAGS: usize = Ipv4::PORTS + 13;
+    const SYN: u8 = 2;
+    let data = context.data();
+    // SAFETY: the flags are within the headers.
+    data + Ipv4::HEADERS <= context.data_end() && unsafe { *((data + FLAGS) as *const u8) } == SYN
 }
 
 #[inline(always)]

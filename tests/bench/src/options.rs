@@ -126,6 +126,8 @@ pub enum Load {
     Connections,
     /// As connections, while the kernel measures the time of the programs at TC.
     ProgramTime,
+    /// As connections, for long enough to measure the CPU time of the agent.
+    AgentTime,
     /// Requests on 64 open connections.
     Requests,
     /// Much data on one connection.

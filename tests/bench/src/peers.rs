@@ -51,6 +51,8 @@ pub enum Way {
     Rewrite,
     /// A second copy of the baseline. Its difference to the first is the error of the method.
     RewriteControl,
+    /// The baseline on the host of [`Self::LbWithFirewall`], whose firewall also gets each SYN.
+    RewriteWithFirewall,
     /// A minimal program that only swaps MAC addresses, with the same hook as `lb`.
     Relay(Hook),
     /// `lb` with this hook.
@@ -91,10 +93,11 @@ pub enum Way {
 
 impl Way {
     /// All ways at layer 4.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::Direct,
         Self::Rewrite,
         Self::RewriteControl,
+        Self::RewriteWithFirewall,
         Self::Relay(Hook::Native),
         Self::Relay(Hook::Generic),
         Self::Relay(Hook::Tc),
@@ -131,12 +134,15 @@ impl Way {
     pub const REFERENCES: [Self; 3] = [Self::Direct, Self::Rewrite, Self::RewriteControl];
 
     /// The other ways that are measured if none are selected.
-    pub const DEFAULT: [Self; 6] = [
+    pub const DEFAULT: [Self; 9] = [
+        Self::RewriteWithFirewall,
         Self::Lb(Hook::Tc),
+        Self::LbWithFirewall,
         Self::LbConnect,
         Self::LbProxy,
         Self::Nftables,
         Self::Haproxy,
+        Self::HaproxyWithFirewall,
         Self::NginxStream,
     ];
 
@@ -146,6 +152,7 @@ impl Way {
             Self::Direct => "direct",
             Self::Rewrite => "rewrite only",
             Self::RewriteControl => "rewrite only, control",
+            Self::RewriteWithFirewall => "rewrite only, firewall",
             Self::Relay(Hook::Native) => "redirect only, xdp-native",
             Self::Relay(Hook::Generic) => "redirect only, xdp-generic",
             Self::Relay(Hook::Tc) => "redirect only, tc",
@@ -182,6 +189,11 @@ impl Way {
                 | Self::LbHttp
                 | Self::LbGrpc
         )
+    }
+
+    /// Returns true if the kernel forwards the data, and an agent of `lb` runs beside it.
+    pub fn has_agent(self) -> bool {
+        self.runs_lb() && !self.is_proxy()
     }
 
     /// Returns true if a process forwards the data.
@@ -227,6 +239,11 @@ impl Way {
             Self::Rewrite | Self::RewriteControl => {
                 add_addresses(lab.balancer(), &[address::VIP])?;
                 Running::Program(Box::new(Relay::start_rewriting(lab)?))
+            }
+            Self::RewriteWithFirewall => {
+                add_addresses(lab.balancer(), &[address::VIP])?;
+                firewall::deny_by_default(lab.balancer())?;
+                Running::Program(Box::new(Relay::start_rewriting_behind_firewall(lab)?))
             }
             Self::Relay(hook) => Running::Program(Box::new(Relay::start(lab, hook)?)),
             Self::Lb(hook) => {

@@ -3,14 +3,15 @@
 //! additional link and of the hook itself. The other also translates the IP addresses.
 
 use std::ffi::CString;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, TcpListener};
 
 use anyhow::{Context as _, Result, bail};
 use aya::Ebpf;
 use aya::maps::Array;
-use aya::programs::{Program, TcAttachType, XdpMode};
+use aya::programs::{Program, SocketFilter, TcAttachType, XdpMode};
 
 use crate::packets::frame::{fold, sum};
+use crate::peers::PORT;
 use lb_lab::balancer::Hook;
 use lb_lab::lab::{Lab, NIC, address, ip};
 
@@ -21,7 +22,10 @@ const SERVER: [u8; 6] = [2, 0, 0, 0, 0, 3];
 
 /// An attached program. Dropping it detaches the program.
 #[derive(Debug)]
-pub struct Relay(#[expect(dead_code, reason = "keeps the link")] Ebpf);
+pub struct Relay {
+    ebpf: Ebpf,
+    _listener: Option<TcpListener>,
+}
 
 impl Relay {
     /// Makes the client and the node of the lab send their packets for each other to the balancer,
@@ -47,12 +51,32 @@ impl Relay {
         };
         let program = ebpf.program_mut(name).context("no relay program")?;
         lab.balancer().enter(|| attach(program, hook))?;
-        Ok(Self(ebpf))
+        let _listener = None;
+        Ok(Self { ebpf, _listener })
     }
 
     /// Attaches the program that translates between the VIP and the node, at TC. The balancer's
     /// host must answer ARP requests for the VIP.
     pub fn start_rewriting(lab: &Lab) -> Result<Self> {
+        Self::attach_rewriting(lab, "bench_rewrite_tc")
+    }
+
+    /// Like [`Self::start_rewriting`], but each SYN also passes the host's firewall, up to a listener
+    /// that ignores it.
+    pub fn start_rewriting_behind_firewall(lab: &Lab) -> Result<Self> {
+        let mut relay = Self::attach_rewriting(lab, "bench_rewrite_behind_firewall_tc")?;
+        let listener = lab
+            .balancer()
+            .enter(|| TcpListener::bind((address::VIP, PORT)))?;
+        let filter = relay.ebpf.program_mut("bench_drop_all");
+        let filter: &mut SocketFilter = filter.context("no filter")?.try_into()?;
+        filter.load()?;
+        filter.attach(&listener)?;
+        relay._listener = Some(listener);
+        Ok(relay)
+    }
+
+    fn attach_rewriting(lab: &Lab, name: &str) -> Result<Self> {
         set_macs(lab)?;
         let (client, node) = (address::client(1), address::node(1));
         let (vip, source) = (address::VIP, address::BALANCER);
@@ -63,10 +87,10 @@ impl Relay {
         let mut ebpf = load()?;
         let map = ebpf.map_mut("REWRITES").context("no map REWRITES")?;
         Array::<_, [[u8; 26]; 2]>::try_from(map)?.set(0, &directions, 0)?;
-        let program = ebpf.program_mut("bench_rewrite_tc");
-        let program = program.context("no program that rewrites")?;
+        let program = ebpf.program_mut(name).context("no program that rewrites")?;
         lab.balancer().enter(|| attach(program, Hook::Tc))?;
-        Ok(Self(ebpf))
+        let _listener = None;
+        Ok(Self { ebpf, _listener })
     }
 }
 

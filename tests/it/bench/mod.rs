@@ -384,6 +384,7 @@ fn bench_e2e_measures_every_path() {
         "direct",
         "rewrite only",
         "rewrite only, control",
+        "rewrite only, firewall",
         "redirect only, xdp-native",
         "redirect only, xdp-generic",
         "redirect only, tc",
@@ -411,16 +412,28 @@ fn bench_e2e_measures_every_path() {
             expected.insert(row_key(name, path, unit));
             if path == "lb, firewall" && name != "errors" {
                 expected.insert(row_key(format!("{name} with a firewall"), path, unit));
+                let name = format!("{name} to the baseline with a firewall");
+                expected.insert(row_key(name, path, unit));
             }
         }
         if path.starts_with("rewrite") || path.ends_with(" tc") || path == "lb, firewall" {
             expected.insert(row_key("program time per connection", path, "us"));
         }
+        if path.starts_with("lb") && path != "lb proxy" {
+            expected.insert(row_key("agent time per connection", path, "us"));
+        }
     }
+    let name = "program time per connection to the baseline with a firewall";
+    expected.insert(row_key(name, "lb, firewall", "us"));
     assert_eq!(row_keys, expected);
     for row in &rows {
         if row.name == "errors" {
             assert_eq!(row.max, 0.0, "{row:?}");
+        } else if row.name.starts_with("agent time") {
+            assert_eq!(row.ratio_to, None, "{row:?}");
+        } else if row.name.ends_with("baseline with a firewall") {
+            let peer = Some("rewrite only, firewall");
+            assert_eq!(row.ratio_to.as_deref(), peer, "{row:?}");
         } else if row.name.ends_with("with a firewall") {
             let peer = Some("HAProxy, firewall");
             assert_eq!(row.ratio_to.as_deref(), peer, "{row:?}");

@@ -28,7 +28,7 @@ const HEADERS: &str =
 
 /// Returns the CPU time of the proxy for one request, in microseconds.
 pub(super) fn cpu(turn: &Turn) -> f64 {
-    turn.proxy_time.as_secs_f64() * 1e6 / f64::from(turn.counts.answered)
+    turn.balancer_time.as_secs_f64() * 1e6 / f64::from(turn.counts.answered)
 }
 
 /// What the client sends, and the rows for it.

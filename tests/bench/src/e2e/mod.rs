@@ -32,6 +32,14 @@ use super::turns::{self, Limit};
 const BENCH: &str = "e2e";
 /// How long a turn starts requests.
 const TURN: Duration = Duration::from_millis(20);
+/// The same for the time of the agent, which sweeps the connection table once a second.
+const AGENT_TURN: Duration = Duration::from_secs(2);
+
+/// `lb` with its defaults is also compared with these ways. Each has the end of its rows' names.
+const WITH_FIREWALL: [(Way, &str); 2] = [
+    (Way::HaproxyWithFirewall, "with a firewall"),
+    (Way::RewriteWithFirewall, "to the baseline with a firewall"),
+];
 
 /// A value that is calculated from a turn: its name, its unit, and the calculation.
 type Metric = (&'static str, &'static str, fn(&Turn) -> f64);
@@ -47,7 +55,7 @@ fn gigabits(turn: &Turn) -> f64 {
 impl Load {
     fn requests(self) -> Requests {
         let (connections, length, keep_alive) = match self {
-            Self::Connections | Self::ProgramTime => (64, 40, false),
+            Self::Connections | Self::ProgramTime | Self::AgentTime => (64, 40, false),
             Self::Requests => (64, 40, true),
             Self::Bulk => (1, LARGE_BODY, true),
             Self::ConnectionLatency => (1, 40, false),
@@ -60,7 +68,7 @@ impl Load {
     fn weight(self) -> u32 {
         match self {
             Self::Connections => 5,
-            Self::Requests => 2,
+            Self::Requests | Self::AgentTime => 2,
             Self::ProgramTime | Self::Bulk | Self::ConnectionLatency | Self::RequestLatency => 1,
         }
     }
@@ -72,6 +80,9 @@ impl Load {
         fn program(turn: &Turn) -> f64 {
             turn.program_time.as_secs_f64() * 1e6
         }
+        fn agent(turn: &Turn) -> f64 {
+            turn.balancer_time.as_secs_f64() * 1e6 / f64::from(turn.counts.answered)
+        }
         fn latency(turn: &Turn) -> f64 {
             1e6 / rate(turn)
         }
@@ -81,6 +92,7 @@ impl Load {
                 ("CPU per connection", "us", cpu),
             ],
             Self::ProgramTime => &[("program time per connection", "us", program)],
+            Self::AgentTime => &[("agent time per connection", "us", agent)],
             Self::Requests => &[
                 ("keep-alive requests", "1/s", rate),
                 ("CPU per keep-alive request", "us", cpu),
@@ -122,13 +134,17 @@ pub fn run(effort: Effort, words: &[String], loads: &[Load], builds: &[Build]) -
     let mut rows = Vec::new();
     let mut errors = vec![0; paths.len()];
     for load in loads.take_while(|_| !interrupted()) {
-        let has_stats = *load == Load::ProgramTime;
-        let _stats = has_stats
+        let _stats = (*load == Load::ProgramTime)
             .then(|| enable_stats(Stats::RunTime))
             .transpose()?;
         let (mut measured, mut clients) = (Vec::new(), Vec::new());
         for ((choice, path), errors) in choices.iter().zip(&paths).zip(&mut errors) {
-            if !has_stats || !path.programs().is_empty() {
+            let is_measured = match load {
+                Load::ProgramTime => !path.programs().is_empty(),
+                Load::AgentTime => choice.way.has_agent(),
+                _ => true,
+            };
+            if is_measured {
                 measured.push(*choice);
                 clients.push((path, Client::new(path.target, load.requests())?, errors));
             }
@@ -137,10 +153,14 @@ pub fn run(effort: Effort, words: &[String], loads: &[Load], builds: &[Build]) -
             continue;
         }
         let time = time_unit * load.weight();
+        let duration = match load {
+            Load::AgentTime if effort != Effort::Smoke => AGENT_TURN,
+            _ => TURN,
+        };
         let turns = cores.on_measured(|| {
             turns::measure(measured.len(), Limit { rounds, time }, |index| {
                 let (path, client, errors) = &mut clients[index];
-                let turn = path.turn(client, TURN);
+                let turn = path.turn(client, duration);
                 let turn = turn.with_context(|| format!("{}, {load:?}", measured[index].name()))?;
                 **errors += turn.counts.failed;
                 Ok(turn)
@@ -217,7 +237,7 @@ fn rows_of_metric(
     let row = |name: &str, choice: &Choice<'_>, way: Way| {
         let (values, reference) = (values_of(*choice), Choice { way, build: None });
         let row = Row::new(bench, name, &choice.name(), unit, &values);
-        match *choice == reference {
+        match *choice == reference || !choices.contains(&reference) {
             true => row,
             false => row.compare_in_turns(&values, &values_of(reference), way.name()),
         }
@@ -226,14 +246,15 @@ fn rows_of_metric(
     let other_builds = choices.iter().filter(|choice| choice.build.is_some());
     let name = format!("{name} of other builds");
     let to_this_build = other_builds.map(|choice| row(&name, choice, choice.way));
-    let (own, peer) = (Way::LbWithFirewall, Way::HaproxyWithFirewall);
-    let has_peer = choices.iter().any(|choice| choice.way == peer);
-    let with_firewall = choices
-        .iter()
-        .filter(|choice| has_peer && choice.way == own);
-    let name = format!("{} with a firewall", metric.0);
-    let to_haproxy = with_firewall.map(|choice| row(&name, choice, peer));
-    to_baseline.chain(to_this_build).chain(to_haproxy).collect()
+    let mut rows: Vec<Row> = to_baseline.chain(to_this_build).collect();
+    for (peer, end) in WITH_FIREWALL {
+        if choices.iter().any(|choice| choice.way == peer) {
+            let name = format!("{} {end}", metric.0);
+            let own = choices.iter().filter(|it| it.way == Way::LbWithFirewall);
+            rows.extend(own.map(|choice| row(&name, choice, peer)));
+        }
+    }
+    rows
 }
 
 #[cfg(test)]

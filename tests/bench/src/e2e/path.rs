@@ -43,10 +43,10 @@ impl Choice<'_> {
 pub struct Turn {
     pub counts: Counts,
     pub time: Duration,
-    /// CPU time of the client, the server and a proxy, including the kernel.
+    /// CPU time of the client, the server and the balancer's process, including the kernel.
     pub cpu_time: Duration,
-    /// The part of `cpu_time` that the process of a proxy has used.
-    pub proxy_time: Duration,
+    /// The part of `cpu_time` that the balancer's process has used: a proxy, or the agent of `lb`.
+    pub balancer_time: Duration,
     /// Time of the programs at TC for one request. It is 0 unless the kernel collects statistics.
     pub program_time: Duration,
 }
@@ -55,7 +55,7 @@ pub struct Turn {
 #[derive(Debug)]
 pub struct Path {
     pub target: SocketAddrV4,
-    proxy_clock: Option<ClockId>,
+    balancer_clock: Option<ClockId>,
     _balancer: Running,
     _server: Server,
     lab: Lab,
@@ -89,22 +89,22 @@ impl Path {
             program: choice.build.map(|build| build.program.as_path()),
             cgroup: cgroup.as_ref().map(ThreadCgroup::path),
         };
-        let mut proxy_clock = None;
+        let mut balancer_clock = None;
         let balancer = match way.is_proxy() {
             true if protocol != Protocol::Plain => cores.on_second(|| way.start(&lab, settings))?,
             true => cores.on_measured(|| way.start(&lab, settings))?,
             // An agent works by the clock, so it would take its time from the turns of any path.
             false => cores.on_others(|| way.start(&lab, settings))?,
         };
-        if let Some(pid) = balancer.pid().filter(|_| way.is_proxy()) {
-            proxy_clock = Some(clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?);
+        if let Some(pid) = balancer.pid() {
+            balancer_clock = Some(clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?);
         }
         if let Running::Thread(relay) = &balancer {
-            proxy_clock = Some(relay.clock);
+            balancer_clock = Some(relay.clock);
         }
         let path = Self {
             target: way.client_target(),
-            proxy_clock,
+            balancer_clock,
             _balancer: balancer,
             _server: server,
             lab,
@@ -127,7 +127,7 @@ impl Path {
         let program_time =
             || -> Duration { self.programs().iter().map(ProgramInfo::run_time).sum() };
         let program_start = program_time();
-        let (warm_up, mut counts, time, [own_time, proxy_time]) = self.as_client(|| {
+        let (warm_up, mut counts, time, [own_time, balancer_time]) = self.as_client(|| {
             let warm_up = client.run(WARM_UP)?;
             let (cpu_start, start) = (self.cpu_times()?, Instant::now());
             let counts = client.run(duration)?;
@@ -140,8 +140,8 @@ impl Path {
         Ok(Turn {
             counts,
             time,
-            cpu_time: own_time + proxy_time,
-            proxy_time,
+            cpu_time: own_time + balancer_time,
+            balancer_time,
             program_time: (program_time() - program_start) / (warm_up.answered + counts.answered),
         })
     }
@@ -161,10 +161,10 @@ impl Path {
         }
     }
 
-    /// Returns the CPU time of this process, and that of the proxy.
+    /// Returns the CPU time of this process, and that of the balancer's process.
     fn cpu_times(&self) -> Result<[Duration; 2]> {
         let own = ClockId::CLOCK_PROCESS_CPUTIME_ID.now()?;
-        let proxy = self.proxy_clock.map(ClockId::now).transpose()?;
-        Ok([own.into(), proxy.map_or(Duration::ZERO, Duration::from)])
+        let balancer = self.balancer_clock.map(ClockId::now).transpose()?;
+        Ok([own.into(), balancer.map_or(Duration::ZERO, Duration::from)])
     }
 }
