@@ -346,6 +346,11 @@ impl Agent {
             || findings(Treatment::Refuse).any(needs_ipsec)
     }
 
+    /// Returns what is known about the rules of the host.
+    pub fn host_rules(&self) -> &HostRules {
+        self.paths.rules()
+    }
+
     /// Returns the networks whose clients take the proxy, because a rule applies only to them.
     pub fn proxied_networks(&self) -> BTreeSet<IpNet> {
         let mut networks = BTreeSet::new();

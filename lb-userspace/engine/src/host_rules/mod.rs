@@ -35,6 +35,8 @@ pub struct HostRules {
     pub firewall: Arc<Vec<Table>>,
     /// The rules for the owners of sockets. `None` until the first attempt to read the firewall has ended.
     pub owners: Option<OwnerRules>,
+    /// True if a rule of the firewall limits the number of open connections.
+    pub counts_connections: bool,
     /// The NICs with the kernel program, by index.
     pub nics: BTreeMap<u32, AttachedNic>,
     /// Why some rules cannot be read.
@@ -89,6 +91,11 @@ impl HostRules {
     /// Returns true if the host has no rule that the kernel path could bypass.
     pub fn is_empty(&self) -> bool {
         self.ipsec.chains.is_empty() && self.firewall.is_empty()
+    }
+
+    /// Returns false if all rules are known, and none of them limits the number of open connections.
+    pub fn may_count_connections(&self) -> bool {
+        self.counts_connections || !self.is_loaded || !self.failures.is_empty()
     }
 
     /// Returns the rules that apply to one side of a service, and those that are not understood.

@@ -47,46 +47,60 @@ impl Conntrack {
     /// # Errors
     /// The system call fails.
     pub fn remove(&self, connections: &[(SocketAddr, SocketAddr)]) -> io::Result<()> {
+        let mut requests = Vec::new();
         for batch in connections.chunks(BATCH) {
-            let requests: Vec<u8> = batch.iter().flat_map(request).collect();
+            requests.clear();
+            for connection in batch {
+                write_request(&mut requests, connection);
+            }
             rustix::net::send(&self.0, &requests, SendFlags::empty())?;
         }
         Ok(())
     }
 }
 
-fn request((client, destination): &(SocketAddr, SocketAddr)) -> Vec<u8> {
-    let address = |kind, address: &SocketAddr| match address.ip() {
-        IpAddr::V4(address) => attribute(kind, &[&address.octets()]),
-        IpAddr::V6(address) => attribute(kind + 2, &[&address.octets()]),
-    };
-    let port = |kind, address: &SocketAddr| attribute(kind, &[&address.port().to_be_bytes()]);
-    // The numbers are those of CTA_IP_*, CTA_PROTO_*, CTA_TUPLE_* and CTA_TUPLE_ORIG.
-    let addresses = attribute(1 | NESTED, &[&address(1, client), &address(2, destination)]);
-    let protocol = attribute(1, &[&[IPPROTO_TCP]]);
-    let ports = attribute(
-        2 | NESTED,
-        &[&protocol, &port(2, client), &port(3, destination)],
-    );
-    let tuple = attribute(1 | NESTED, &[&addresses, &ports]);
+fn write_request(out: &mut Vec<u8>, (client, destination): &(SocketAddr, SocketAddr)) {
+    let start = out.len();
     let family = if client.is_ipv4() { AF_INET } else { AF_INET6 };
-    let length = (20 + tuple.len() as u32).to_ne_bytes();
-    let (kind, flags) = (DELETE.to_ne_bytes(), NLM_F_REQUEST.to_ne_bytes());
-    [
-        &length[..],
-        &kind,
-        &flags,
-        &[0; 8],
-        &[family, 0, 0, 0],
-        &tuple,
-    ]
-    .concat()
+    out.extend_from_slice(&[0; 4]);
+    out.extend_from_slice(&DELETE.to_ne_bytes());
+    out.extend_from_slice(&NLM_F_REQUEST.to_ne_bytes());
+    out.extend_from_slice(&[0; 8]);
+    out.extend_from_slice(&[family, 0, 0, 0]);
+    // The numbers are those of CTA_TUPLE_ORIG, CTA_TUPLE_*, CTA_IP_* and CTA_PROTO_*.
+    write_nested(out, 1, |out| {
+        write_nested(out, 1, |out| {
+            write_address(out, 1, client.ip());
+            write_address(out, 2, destination.ip());
+        });
+        write_nested(out, 2, |out| {
+            write_attribute(out, 1, &[IPPROTO_TCP]);
+            write_attribute(out, 2, &client.port().to_be_bytes());
+            write_attribute(out, 3, &destination.port().to_be_bytes());
+        });
+    });
+    let length = (out.len() - start) as u32;
+    out[start..][..4].copy_from_slice(&length.to_ne_bytes());
 }
 
-fn attribute(kind: u16, parts: &[&[u8]]) -> Vec<u8> {
-    let value = parts.concat();
-    let length = (4 + value.len() as u16).to_ne_bytes();
-    let mut bytes = [&length[..], &kind.to_ne_bytes(), &value].concat();
-    bytes.resize(bytes.len().next_multiple_of(4), 0);
-    bytes
+fn write_address(out: &mut Vec<u8>, kind: u16, address: IpAddr) {
+    match address {
+        IpAddr::V4(address) => write_attribute(out, kind, &address.octets()),
+        IpAddr::V6(address) => write_attribute(out, kind + 2, &address.octets()),
+    }
+}
+
+fn write_nested(out: &mut Vec<u8>, kind: u16, write_content: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    write_attribute(out, kind | NESTED, &[]);
+    write_content(out);
+    let length = (out.len() - start) as u16;
+    out[start..][..2].copy_from_slice(&length.to_ne_bytes());
+}
+
+fn write_attribute(out: &mut Vec<u8>, kind: u16, value: &[u8]) {
+    out.extend_from_slice(&(4 + value.len() as u16).to_ne_bytes());
+    out.extend_from_slice(&kind.to_ne_bytes());
+    out.extend_from_slice(value);
+    out.resize(out.len().next_multiple_of(4), 0);
 }

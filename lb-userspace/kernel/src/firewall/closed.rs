@@ -5,6 +5,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -19,8 +21,11 @@ use tracing::warn;
 
 use crate::tables::canonical_socket_address;
 
-/// Pause after each batch, which saves wakeups at high rates.
-const PAUSE: Duration = Duration::from_millis(1);
+/// Pause after each batch. A wakeup takes as much CPU time as dozens of removals.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// The same if the firewall counts connections: a client at its limit may close one, and open the next.
+const URGENT_PAUSE: Duration = Duration::from_millis(1);
 
 /// The same on a host that tracks no connections.
 const IDLE_PAUSE: Duration = Duration::from_millis(100);
@@ -28,6 +33,7 @@ const IDLE_PAUSE: Duration = Duration::from_millis(100);
 /// The thread ends when this value is dropped.
 #[derive(Debug)]
 pub struct ConntrackCleaner {
+    is_urgent: Arc<AtomicBool>,
     _stop: UnixStream,
 }
 
@@ -39,16 +45,30 @@ impl ConntrackCleaner {
     pub fn start(closed: RingBuf<MapData>) -> io::Result<Self> {
         let (stop, stopped) = UnixStream::pair()?;
         let thread = thread::Builder::new().name("conntrack".to_owned());
+        let is_urgent = Arc::new(AtomicBool::new(true));
+        let cleaner = Self {
+            is_urgent: Arc::clone(&is_urgent),
+            _stop: stop,
+        };
         thread.spawn(move || {
-            if let Err(error) = run(closed, &stopped) {
+            if let Err(error) = run(closed, &is_urgent, &stopped) {
                 warn!(%error, "cannot remove closed connections from connection tracking");
             }
         })?;
-        Ok(Self { _stop: stop })
+        Ok(cleaner)
+    }
+
+    /// Sets whether a closed connection could make the firewall reject its client. At first, it could.
+    pub fn set_urgent(&self, is_urgent: bool) {
+        self.is_urgent.store(is_urgent, Ordering::Relaxed);
     }
 }
 
-fn run(mut closed: RingBuf<MapData>, stopped: &UnixStream) -> io::Result<()> {
+fn run(
+    mut closed: RingBuf<MapData>,
+    is_urgent: &AtomicBool,
+    stopped: &UnixStream,
+) -> io::Result<()> {
     let (mut conntrack, mut has_failed) = (None, false);
     loop {
         let files = [stopped.as_fd(), closed.as_fd()];
@@ -74,7 +94,10 @@ fn run(mut closed: RingBuf<MapData>, stopped: &UnixStream) -> io::Result<()> {
                 }
             }
             has_failed = conntrack.is_none();
-            thread::sleep(PAUSE);
+            thread::sleep(match is_urgent.load(Ordering::Relaxed) {
+                true => URGENT_PAUSE,
+                false => PAUSE,
+            });
         } else {
             thread::sleep(IDLE_PAUSE);
         }

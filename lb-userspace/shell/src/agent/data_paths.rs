@@ -410,6 +410,9 @@ impl DataPaths {
         if let Some(kernel) = &mut self.kernel {
             // A server that was already unused becomes DOWN without a plan.
             kernel.abort_handshakes(agent);
+            if let Some(cleaner) = &kernel.conntrack_cleaner {
+                cleaner.set_urgent(agent.host_rules().may_count_connections());
+            }
             kernel.avoid_host_ports(agent, &self.nics.borrow());
             let detours = self.reader.proxy.detours();
             kernel.blocked_clients.log(&self.nics.borrow(), detours);

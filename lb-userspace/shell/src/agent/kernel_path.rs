@@ -69,7 +69,7 @@ pub(super) struct KernelPath {
     probed_sources: BTreeSet<IpAddr>,
     /// Both are `None` if the firewall is bypassed.
     pub(super) gate: Option<Gate>,
-    _conntrack_cleaner: Option<ConntrackCleaner>,
+    pub(super) conntrack_cleaner: Option<ConntrackCleaner>,
     /// `None` until [`Self::check_host`].
     host_checks: Option<HostChecks>,
     /// Why the program for replies of servers on this host is not attached.
@@ -243,7 +243,7 @@ impl KernelPath {
             path_check: PathCheck::new(prober, events.clone()),
             probed_sources: BTreeSet::new(),
             gate,
-            _conntrack_cleaner: cleaner,
+            conntrack_cleaner: cleaner,
             datapath,
             tables,
             peer,

@@ -42,6 +42,8 @@ pub(super) struct Ruleset {
     pub tables: Arc<Vec<Table>>,
     /// The chains that test the owner of a socket.
     pub owner_tables: Arc<Vec<Table>>,
+    /// True if a rule limits the number of open connections.
+    pub counts_connections: bool,
     /// Why some rules cannot be read.
     pub failures: Vec<String>,
     /// What each command has printed.
@@ -53,10 +55,12 @@ pub(super) struct Ruleset {
 struct Listing {
     tables: Vec<Table>,
     owner_tables: Vec<Table>,
+    counts_connections: bool,
 }
 
 impl Listing {
-    fn of(mut tables: Vec<Table>) -> Self {
+    /// The `tables` are those in `text`.
+    fn of(text: &str, mut tables: Vec<Table>) -> Self {
         // The rules of a bridge are about frames.
         tables.retain(|table| !table.name.starts_with("bridge "));
         let owner_tables = tables.iter().filter_map(Table::owner_chains).collect();
@@ -65,6 +69,8 @@ impl Listing {
         Self {
             tables,
             owner_tables,
+            // These words in a comment only cost some CPU time.
+            counts_connections: text.contains("connlimit") || text.contains("ct count"),
         }
     }
 }
@@ -104,6 +110,7 @@ impl Ruleset {
         ruleset.tables = Arc::new(listings().flat_map(|it| it.tables.clone()).collect());
         ruleset.owner_tables =
             Arc::new(listings().flat_map(|it| it.owner_tables.clone()).collect());
+        ruleset.counts_connections = listings().any(|it| it.counts_connections);
         ruleset
     }
 }
@@ -135,7 +142,7 @@ impl<H: Host> Reader<'_, H> {
                     let is_complete = iptables::is_complete(&text);
                     printed.extend(tables.iter().map(|table| (table.name.clone(), is_complete)));
                 }
-                self.add(&command, Listing::of(tables));
+                self.add(&command, Listing::of(&text, tables));
             }
             Err(Failure::Missing) => {}
             // For example, it is iptables-legacy, which needs root.
@@ -144,7 +151,7 @@ impl<H: Host> Reader<'_, H> {
         if !has_read_legacy && self.host.has_legacy_tables(family) {
             let command = format!("{family}tables-legacy-save");
             match self.host.run(&command) {
-                Ok(text) => self.add(&command, Listing::of(iptables::parse(&text, family))),
+                Ok(text) => self.add(&command, Listing::of(&text, iptables::parse(&text, family))),
                 Err(failure) => self.fail(&command, &failure),
             }
         }
@@ -158,12 +165,15 @@ impl<H: Host> Reader<'_, H> {
             Err(error) => return self.fail(NFT, &Failure::Io(error)),
         };
         let is_printed = |name: &str| printed.contains_key(name);
-        let parse = |text: String| nftables::parse(&text, &is_printed).ok_or(Failure::Format);
+        let parse = |text: String| {
+            let tables = nftables::parse(&text, &is_printed).ok_or(Failure::Format)?;
+            Ok((text, tables))
+        };
         match self.host.run(NFT).and_then(parse) {
-            Ok(mut tables) => {
+            Ok((text, mut tables)) => {
                 // Some versions of `nft` print a wrong flag for a dormant table.
                 tables.retain(|table| names.contains(&table.name));
-                let mut listing = Listing::of(tables);
+                let mut listing = Listing::of(&text, tables);
                 // `nft` hides the arguments of extensions, so its copy of a rule may match any server.
                 listing
                     .owner_tables

@@ -149,6 +149,7 @@ fn combine(
     };
     if let Some(firewall) = firewall {
         rules.firewall = Arc::clone(&firewall.tables);
+        rules.counts_connections = firewall.counts_connections;
         rules.failures.clone_from(&firewall.failures);
     }
     match policies {

@@ -456,3 +456,23 @@ fn nftables_has_several_tests_of_the_owner() {
     let host = host(extension).with_iptables_nft(&iptables_listing("nat", rule));
     assert_eq!(summarize_owners(&host.read()), "");
 }
+
+#[test]
+fn a_limit_on_open_connections_is_found_in_each_listing() {
+    let counts = |host: FakeHost| host.read().counts_connections;
+    let iptables = |rule| FakeHost::default().with_iptables_nft(&iptables_listing("filter", rule));
+    let nft = |rule| FakeHost::with_table("ip nat").prints(NFT, &nft_listing("input", rule));
+    assert!(counts(iptables(
+        "INPUT -m connlimit --connlimit-above 2 -j DROP"
+    )));
+    assert!(counts(nft(
+        r#"{"ct count": {"val": 2, "inv": true}}, {"drop": null}"#
+    )));
+    assert!(counts(nft(
+        r#"{"xt": {"type": "match", "name": "connlimit"}}, {"drop": null}"#
+    )));
+    assert!(!counts(iptables(
+        "INPUT -m conntrack --ctstate INVALID -j DROP"
+    )));
+    assert!(!counts(nft(r#"{"limit": {"rate": 2}}, {"counter": null}"#)));
+}
