@@ -19,7 +19,7 @@ use crate::forwarding::idle_ends;
 use crate::pair::hosts::{HOSTS, Hosts, Session};
 
 /// The commit of the last release.
-pub const LAST: &str = "da738ba5";
+pub const LAST: &str = "498dbb80";
 /// The commit of release 0.1.0.
 pub const FIRST: &str = "27bc59c4";
 /// Number of copies of a real connection in the tables.
@@ -122,9 +122,6 @@ fn start_with_one(program: PathBuf) -> Hosts {
     let mut hosts = Hosts::start(Hook::Tc, Family::V4, "nat");
     let old = &mut hosts.balancers[0];
     old.terminate().unwrap();
-    // Up to 0.7.0, a file without the key bypasses the firewall.
-    let toml = fs::read_to_string(old.configuration()).unwrap();
-    fs::write(old.configuration(), format!("firewall = \"obey\"\n{toml}")).unwrap();
     old.set_program(program);
     old.start_process().unwrap();
     hosts
@@ -157,7 +154,7 @@ mod upgrade {
         }
 
         let status = hosts.balancers[1].lb(&["status"]).unwrap();
-        assert!(status.contains("runs lb 0.7.0, and this one"), "{status}");
+        assert!(status.contains("runs lb 0.8.0, and this one"), "{status}");
         assert!(!status.contains("different configuration"), "{status}");
     }
 
@@ -178,7 +175,7 @@ mod upgrade {
         assert!(wait_until(WAIT_TIMEOUT, || old.lb(&["ready"]).is_ok()));
         assert!(old.lb(&["ready", "no-such-service"]).is_err());
         let status = old.lb(&["status"]).unwrap();
-        assert!(status.starts_with("lb 0.7.0 "), "{status}");
+        assert!(status.starts_with("lb 0.8.0 "), "{status}");
         for command in ["stats", "flows", "events", "state"] {
             old.lb(&[command]).unwrap();
         }
@@ -235,6 +232,12 @@ mod old_upgrades {
         upgrade_from("2ab8b39a");
     }
 
+    /// This release has no lease for writes, and bypasses the firewall by default.
+    #[test]
+    fn an_upgrade_from_da738ba5_loses_no_connection_and_refuses_none() {
+        upgrade_from("da738ba5");
+    }
+
     /// The flows of this release have no acknowledgment numbers, and its IPv6 table has no room for them.
     #[test]
     fn an_upgrade_from_the_first_release_can_reset_its_idle_connections() {
@@ -247,13 +250,13 @@ mod old_upgrades {
     #[test]
     fn a_peer_that_is_too_old_is_named_with_its_upgrade() {
         privileged!();
-        let Some(released) = built_file("2ab8b39a", "") else {
+        let Some(released) = built_file("da738ba5", "") else {
             return;
         };
         let mut hosts = start_with_one(released);
         hosts.wait_for(1, "the message", |status| {
             let mut problems = status.peers.iter().flat_map(|peer| &peer.problem);
-            problems.any(|it| it.contains("lb 0.6.0, which is too old"))
+            problems.any(|it| it.contains("lb 0.7.0, which is too old"))
         });
     }
 
