@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use aya::programs::{ProgramInfo, SchedClassifier, TcAttachType};
-use lb_lab::lab::{Lab, NIC, ThreadCgroup};
+use lb_lab::lab::{Lab, NIC, ThreadCgroup, firewall};
 use lb_lab::wait::wait_for;
 use nix::time::{ClockId, clock_getcpuclockid};
 use nix::unistd::Pid;
@@ -55,6 +55,7 @@ pub struct Turn {
 #[derive(Debug)]
 pub struct Path {
     pub target: SocketAddrV4,
+    way: Way,
     balancer_clock: Option<ClockId>,
     _balancer: Running,
     _server: Server,
@@ -104,6 +105,7 @@ impl Path {
         }
         let path = Self {
             target: way.client_target(),
+            way,
             balancer_clock,
             _balancer: balancer,
             _server: server,
@@ -124,6 +126,11 @@ impl Path {
 
     /// Lets `client` start requests for `duration`.
     pub fn turn(&self, client: &mut impl Source, duration: Duration) -> Result<Turn> {
+        // The client's ports return within seconds. With their old entries, the firewall would have
+        // less work than for new clients, and than behind `lb`, whose agent removes them.
+        if self.way == Way::RewriteWithFirewall {
+            firewall::forget_connections(self.lab.balancer())?;
+        }
         let program_time =
             || -> Duration { self.programs().iter().map(ProgramInfo::run_time).sum() };
         let program_start = program_time();

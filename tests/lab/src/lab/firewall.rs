@@ -4,6 +4,7 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
+use rustix::net::{self, AddressFamily, SendFlags, SocketType, netlink};
 
 use super::{NIC, Namespace};
 
@@ -34,6 +35,19 @@ pub fn deny_by_default(host: &Namespace) -> Result<()> {
         }
     }";
     load(host, rules)
+}
+
+/// Removes all entries from the connection tracking of `host`, as `conntrack -F` does.
+pub fn forget_connections(host: &Namespace) -> Result<()> {
+    /// IPCTNL_MSG_CT_DELETE in NFNL_SUBSYS_CTNETLINK. Without attributes, it selects all entries.
+    const DELETE: u16 = 1 << 8 | 2;
+    const NLM_F_REQUEST: u16 = 1;
+    let (kind, flags) = (DELETE.to_ne_bytes(), NLM_F_REQUEST.to_ne_bytes());
+    let request = [&20_u32.to_ne_bytes()[..], &kind, &flags, &[0; 12]].concat();
+    let protocol = Some(netlink::NETFILTER);
+    let socket = host.enter(|| net::socket(AddressFamily::NETLINK, SocketType::RAW, protocol))?;
+    net::send(socket, &request, SendFlags::empty())?;
+    Ok(())
 }
 
 /// Makes `gateway` translate forwarded connections like a Kubernetes node: each connection gets a
