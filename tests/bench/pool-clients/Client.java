@@ -37,7 +37,7 @@ public class Client {
                     outcome = "failed " + error.toString().replaceAll("\\s+", " ");
                 }
                 long milliseconds = Math.max(0, System.nanoTime() - due) / 1_000_000;
-                System.out.println("request " + number + " " + milliseconds + " " + outcome);
+                System.out.println(arguments[3] + " " + number + " " + milliseconds + " " + outcome);
             });
         }
     }

@@ -54,7 +54,7 @@ func main() {
 				if err := tx.QueryRow(newestWrite).Scan(&now, &newest); err != nil {
 					return err
 				}
-				fmt.Printf("read %d %d\n", now, newest)
+				fmt.Printf("seen %d %d\n", now, newest)
 			} else if _, err := tx.Exec(query, name, number); err != nil {
 				return err
 			}
@@ -71,7 +71,7 @@ func main() {
 			if err := send(number); err != nil {
 				outcome = fmt.Sprintf("failed %q", err)
 			}
-			fmt.Printf("request %d %d %s\n", number, time.Since(due).Milliseconds(), outcome)
+			fmt.Printf("%s %d %d %s\n", work, number, time.Since(due).Milliseconds(), outcome)
 		}(number, due)
 	}
 }

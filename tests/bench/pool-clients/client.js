@@ -45,7 +45,7 @@ const send = library === "ioredis" ? openRedis() : openPostgres();
     const due = (next -= (Math.log(1 - Math.random()) * 1000) / RATE);
     await new Promise((wake) => setTimeout(wake, Math.max(0, due - performance.now())));
     const report = (outcome) =>
-      console.log(`request ${number} ${Math.max(0, Math.round(performance.now() - due))} ${outcome}`);
+      console.log(`${work} ${number} ${Math.max(0, Math.round(performance.now() - due))} ${outcome}`);
     send(number).then(() => report("ok"), (error) => report(`failed ${oneLine(error)}`));
   }
 })();

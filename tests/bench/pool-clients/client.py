@@ -92,7 +92,7 @@ def report(number, due):
         outcome = "ok"
     except Exception as error:
         outcome = "failed " + " ".join(str(error).split())
-    os.write(1, f"request {number} {(time.monotonic() - due) * 1000:.0f} {outcome}\n".encode())
+    os.write(1, f"{work} {number} {(time.monotonic() - due) * 1000:.0f} {outcome}\n".encode())
 
 
 send = {"SQLAlchemy": open_sqlalchemy, "redis-py": open_redis, "pipeline": open_redis}.get(library, open_psycopg_pool)()

@@ -75,7 +75,7 @@ fn measure(bench: Bench, effort: Effort, cli: &Cli) -> Result<Vec<Row>> {
             (Some(faults), ..) => failover::patroni::run(effort, faults),
             (_, Some(works), _) => failover::pools::run(works, options, &cli.out),
             (.., Some(scenarios)) => failover::http::run(effort, scenarios),
-            (None, None, None) => failover::run(effort, &options.scenarios, &cli.out),
+            (None, None, None) => failover::raft::run(effort, &options.scenarios, &cli.out),
         },
     }
 }
@@ -137,15 +137,9 @@ fn run(cli: &Cli) -> Result<()> {
         }
         figures(&cli.out, bench, &bench_name, &rows)?;
         // A slow result is not an error, but a lost acknowledged write is.
-        let lost_writes = |row: &&Row| {
-            row.name.ends_with(": lost") && row.max > 0.0
-                || failover::pools::shows_harm(row)
-                || failover::http::shows_harm(row)
-                || fresh_reads::shows_harm(row)
-        };
         if let Some(Row {
             name, path, max, ..
-        }) = rows.iter().find(lost_writes)
+        }) = rows.iter().find(|row| failover::shows_harm(row))
         {
             bail!("{name}: {max} acknowledged writes through {path}");
         }

@@ -191,7 +191,8 @@ fn bench_failover_splits_an_outage_into_phases_and_loses_no_write() {
     privileged!();
     let figures = Path::new(env!("CARGO_TARGET_TMPDIR")).join("bench");
     let scenarios = [Scenario::Kill, Scenario::Handover, Scenario::StoppedReplica];
-    let rows = failover::run(Effort::Smoke, &scenarios, &figures).expect("the benchmark runs");
+    let rows =
+        failover::raft::run(Effort::Smoke, &scenarios, &figures).expect("the benchmark runs");
     let file = write(&figures, "failover", &rows).expect("the file can be written");
     let read_back = read(&file).expect("the file has valid rows");
     assert_eq!(read_back.len(), rows.len());
@@ -243,7 +244,7 @@ fn bench_failover_counts_the_failed_requests_of_http_clients() {
     let may_be_zero = |row: &Row| row.name.ends_with(" writes") || row.name.ends_with(" reads");
     check_rows(failover::http::NAME, &rows, may_be_zero);
     let median = |scenario, what: &str, path: &str| result_of(&rows, scenario, what, path);
-    assert!(!rows.iter().any(failover::http::shows_harm), "{rows:#?}");
+    assert!(!rows.iter().any(failover::shows_harm), "{rows:#?}");
     // HAProxy cannot wait for an election, so these rows show that failures are counted.
     assert!(median(HttpScenario::KillLeader, "failed writes", "HAProxy") > 0.0);
     assert!(median(HttpScenario::StopFollower, "longest read", "HAProxy") > 2000.0);
@@ -278,7 +279,7 @@ fn bench_failover_counts_the_failed_calls_of_grpc_clients() {
     let rows = failover::http::run_grpc(Effort::Smoke, &scenarios).expect("the benchmark runs");
     let may_be_zero = |row: &Row| row.unit == "count" && !row.name.ends_with("requests");
     check_rows(failover::http::GRPC_NAME, &rows, may_be_zero);
-    assert!(!rows.iter().any(failover::http::shows_harm), "{rows:#?}");
+    assert!(!rows.iter().any(failover::shows_harm), "{rows:#?}");
     let count = |scenario, what| result_of(&rows, scenario, what, "lb");
     for scenario in scenarios {
         assert_eq!(count(scenario, "failed reads"), 0.0, "{scenario:?}");
@@ -303,7 +304,7 @@ fn bench_fresh_reads_counts_stale_reads_and_the_cpu_time_of_the_leader() {
     let rows = fresh_reads::run(Effort::Smoke).expect("the benchmark runs");
     let may_be_zero = |row: &Row| row.name == "stale reads" || row.name.contains("added");
     check_rows(fresh_reads::NAME, &rows, may_be_zero);
-    assert!(!rows.iter().any(fresh_reads::shows_harm), "{rows:#?}");
+    assert!(!rows.iter().any(failover::shows_harm), "{rows:#?}");
     let median = |name: &str, path: &str| {
         let row = (rows.iter()).find(|row| row.name.ends_with(name) && row.path == path);
         row.expect(name).median

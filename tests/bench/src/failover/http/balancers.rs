@@ -2,100 +2,28 @@
 
 use std::fs;
 use std::net::SocketAddrV4;
-use std::process::Command;
 
 use anyhow::{Result, ensure};
 use lb_lab::balancer::Balancer;
-use lb_lab::lab::{Lab, Process, address};
+use lb_lab::lab::{Lab, address};
 
-use super::NODES;
-use super::cluster::Cluster;
+use crate::failover::harness::{Balancers, Way};
 
-/// A balancer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
-    Lb,
-    Haproxy,
+/// Returns the address for the clients of `way`.
+pub(super) const fn address_of(way: Way) -> SocketAddrV4 {
+    let port = match way {
+        Way::Haproxy => 8081,
+        Way::FreshReads => 8082,
+        Way::LeaderReads => 8083,
+        _ => 8080,
+    };
+    SocketAddrV4::new(address::BALANCER, port)
 }
 
-impl Way {
-    pub(super) const BOTH: [Self; 2] = [Self::Lb, Self::Haproxy];
-
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Lb => "lb",
-            Self::Haproxy => "HAProxy",
-        }
-    }
-
-    pub(super) const fn address(self) -> SocketAddrV4 {
-        SocketAddrV4::new(address::BALANCER, 8080 + self as u16)
-    }
-
-    /// Returns the number of nodes that should share the reads.
-    pub(super) const fn readers(self) -> usize {
-        match self {
-            Self::Lb => NODES.len() - 1,
-            Self::Haproxy => NODES.len(),
-        }
-    }
-}
-
-/// Both running balancers.
-#[derive(Debug)]
-pub(super) struct Balancers {
-    pub(super) lb: Balancer,
-    lb_toml: String,
-    has_forwarded_for: bool,
-    pub(super) haproxy: Process,
-}
-
-impl Balancers {
-    /// Does not wait until the balancers serve.
-    pub(super) fn start<C: Cluster>(lab: &Lab, lb_toml: String) -> Result<Self> {
-        let mut lb = Balancer::with_configuration(lab, &lb_toml)?;
-        lb.use_descriptor_store()?;
-        lb.start_process()?;
-        let file = lab.run_directory().join("haproxy.cfg");
-        fs::write(&file, haproxy_cfg(&C::haproxy_routes()))?;
-        let mut command = Command::new("haproxy");
-        command.arg("-db").arg("-f").arg(&file);
-        Ok(Self {
-            lb,
-            lb_toml,
-            has_forwarded_for: false,
-            haproxy: lab.balancer().spawn(command, &file.with_extension("log"))?,
-        })
-    }
-
-    /// Changes a key of the service, so that the reload has something to apply.
-    pub(super) fn reload_lb(&mut self) -> Result<()> {
-        self.has_forwarded_for ^= true;
-        let toml = format!(
-            "{}forwarded_for = {}\n",
-            self.lb_toml, self.has_forwarded_for
-        );
-        fs::write(self.lb.configuration(), toml)?;
-        self.lb.reload().map(drop)
-    }
-
-    /// Restarts `lb` as systemd does.
-    pub(super) fn restart_lb(&mut self) -> Result<()> {
-        let status = self.lb.terminate()?;
-        ensure!(status.success(), "lb exited ({status})");
-        self.lb.start_process()
-    }
-}
-
-/// Returns a line of HAProxy's file for each node.
-pub(super) fn for_each_node(line: fn(usize) -> String) -> String {
-    NODES.map(line).join("\n  ")
-}
-
-/// Returns a file that hides as many failures as HAProxy can without repeating an applied write.
-fn haproxy_cfg(routes: &str) -> String {
-    let listen = Way::Haproxy.address();
-    format!(
+/// Starts the balancers. HAProxy hides as many failures as it can without repeating an applied write.
+pub(super) fn start(lab: &Lab, lb_toml: &str, haproxy_routes: &str) -> Result<Balancers> {
+    let listen = address_of(Way::Haproxy);
+    let haproxy_cfg = format!(
         "global
   maxconn 1000
 defaults
@@ -110,7 +38,26 @@ defaults
   default-server inter 100ms rise 1
 frontend api
   bind {listen}
-  {routes}
-"
-    )
+  {haproxy_routes}"
+    );
+    Balancers::start_http(lab, lb_toml, &haproxy_cfg)
+}
+
+/// Changes a key of the last service, so that the reload has something to apply.
+pub(super) fn reload(lb: &Balancer) -> Result<()> {
+    let [on, off] = [true, false].map(|value| format!("forwarded_for = {value}\n"));
+    let toml = fs::read_to_string(lb.configuration())?;
+    let toml = match toml.strip_suffix(&on) {
+        Some(rest) => format!("{rest}{off}"),
+        None => format!("{}{on}", toml.trim_end_matches(&off)),
+    };
+    fs::write(lb.configuration(), toml)?;
+    lb.reload().map(drop)
+}
+
+/// Restarts `lb` as systemd does.
+pub(super) fn restart(lb: &mut Balancer) -> Result<()> {
+    let status = lb.terminate()?;
+    ensure!(status.success(), "lb exited ({status})");
+    lb.start_process()
 }

@@ -4,7 +4,7 @@ use anyhow::Result;
 use lb_lab::lab::Lab;
 
 use super::client::Library;
-use super::copies::Copies;
+use crate::failover::harness::Copies;
 use crate::options::HttpScenario;
 
 /// The running nodes of a system, with its clients and the files of its balancers.
@@ -18,7 +18,7 @@ pub(super) trait Cluster: Sized {
     fn start(lab: &Lab) -> Result<Self>;
 
     /// Returns the number of rounds in a full run.
-    fn rounds(scenario: HttpScenario) -> usize;
+    fn rounds(scenario: HttpScenario) -> u32;
 
     /// Returns the file of `lb`. Its last section is the service for the clients.
     fn lb_toml(lab: &Lab) -> Result<String>;

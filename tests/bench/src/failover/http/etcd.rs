@@ -5,20 +5,22 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lb_lab::binaries;
 use lb_lab::http::Connection;
-use lb_lab::lab::{Lab, Namespace, Process, address};
+use lb_lab::lab::{Lab, Process, address};
 use lb_lab::wait::wait_for;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::balancers::{Way, for_each_node};
+use super::balancers::address_of;
 use super::client::{GRPC_LIBRARIES, Library, MARK};
 use super::cluster::{Cluster, Stop};
-use super::copies::Copies;
-use super::{GRPC_NAME, NODES, TIMEOUT};
+use super::{GRPC_NAME, TIMEOUT, copies};
+use crate::failover::harness::{
+    Copies, NODES, Way, backup_lines, lb_init, output_of, server_lines,
+};
 use crate::options::HttpScenario;
 
+const CLIENT_PORT: u16 = 2379;
 const NODE_SCRIPT: &str = include_str!("../../../../../examples/etcd/node.sh");
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -36,8 +38,7 @@ impl Cluster for Etcd {
     fn start(lab: &Lab) -> Result<Self> {
         let processes = NODES.into_iter().map(|node| start_node(lab, node));
         let processes = processes.collect::<Result<Vec<_>>>()?;
-        let log = || processes[0].last_lines(10);
-        let (member_ids, _) = wait_for_members(lab).with_context(log)?;
+        let (member_ids, _) = wait_for_members(lab)?;
         Ok(Self {
             processes,
             member_ids,
@@ -45,7 +46,7 @@ impl Cluster for Etcd {
     }
 
     /// An election takes up to two seconds, and a write that etcd drops fails after seven.
-    fn rounds(scenario: HttpScenario) -> usize {
+    fn rounds(scenario: HttpScenario) -> u32 {
         match scenario {
             HttpScenario::Transfer => 5,
             HttpScenario::KillLeader | HttpScenario::Reload | HttpScenario::Restart => 3,
@@ -55,10 +56,8 @@ impl Cluster for Etcd {
 
     fn lb_toml(lab: &Lab) -> Result<String> {
         let servers = NODES.map(|node| address::node(node).to_string()).join(",");
-        let mut init = Command::new(binaries::find("lb")?);
-        init.args(["init", &format!("etcd://{servers}"), "--http"]);
-        init.arg(Way::Lb.address().port().to_string());
-        let toml = output_of(lab.balancer(), &mut init)?;
+        let (url, port) = (format!("etcd://{servers}"), address_of(Way::Lb).port());
+        let toml = lb_init(lab.balancer(), &[&url, "--http", &port.to_string()])?;
         // Only the two ports at layer 4 would use the kernel program.
         const NO_HOOK: &str = "hook = \"none\"\n";
         Ok(format!("{NO_HOOK}{}", toml.replace(NO_HOOK, "")))
@@ -67,14 +66,8 @@ impl Cluster for Etcd {
     /// Until a check finds the next leader, the writes go to the followers, which forward them. etcd's
     /// `/health` asks for a quorum, and costs too much for a check every 100 ms.
     fn haproxy_routes() -> String {
-        let checked =
-            for_each_node(|id| format!("server n{id} {} check check-proto h1", client_address(id)));
-        let backups = for_each_node(|id| {
-            format!(
-                "server any{id} {} backup track up/n{id}",
-                client_address(id)
-            )
-        });
+        let checked = server_lines(CLIENT_PORT, "check check-proto h1");
+        let backups = backup_lines(CLIENT_PORT, "up");
         format!(
             "use_backend up if {{ path /etcdserverpb.KV/Range /etcdserverpb.Watch/Watch }}
   default_backend leader
@@ -129,12 +122,12 @@ backend leader
         let mut get = Command::new("etcdctl");
         get.arg(format!("--endpoints={}", client_address(NODES[0])));
         get.args(["get", "--prefix", MARK, "--write-out=fields"]);
-        Ok(Copies::from_versions(&output_of(lab.client(), &mut get)?))
+        Ok(copies::from_versions(&output_of(lab.client(), &mut get)?))
     }
 }
 
 fn client_address(node: usize) -> SocketAddrV4 {
-    SocketAddrV4::new(address::node(node), 2379)
+    SocketAddrV4::new(address::node(node), CLIENT_PORT)
 }
 
 fn start_node(lab: &Lab, node: usize) -> Result<Process> {
@@ -171,11 +164,4 @@ fn post(lab: &Lab, node: usize, path: &str, body: &Value) -> Result<Value> {
     let (status, json) = (answer.status, answer.json());
     ensure!(status == 200, "n{node} answers {path} with {status} {json}");
     Ok(json)
-}
-
-fn output_of(host: &Namespace, command: &mut Command) -> Result<String> {
-    let output = host.output(command)?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {errors}");
-    Ok(String::from_utf8(output.stdout)?)
 }

@@ -58,16 +58,17 @@ def send(kind, number):
 
 
 def watch_own_writes():
-    for number in itertools.count():
+    numbers = itertools.count()
+    while True:
         requests = queue.Queue()
         # All keys from MARK to MARK and a tilde.
         requests.put(field(1, field(1, MARK.encode()) + field(2, f"{MARK}~".encode())))
         try:
             for answer in watch(iter(requests.get, None)):
-                report("watch", number, 0, success(answer))
-            report("watch", number, 0, "failed OK")
+                report("watch", next(numbers), 0, success(answer))
+            report("watch", next(numbers), 0, "failed OK")
         except grpc.RpcError as error:
-            report("watch", number, 0, failure(error))
+            report("watch", next(numbers), 0, failure(error))
         requests.put(None)
         time.sleep(INTERVAL)
 

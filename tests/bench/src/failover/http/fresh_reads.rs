@@ -7,75 +7,61 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use lb_lab::cluster::{RaftCluster, health_address};
-use lb_lab::lab::{Lab, Namespace, Spec, address, join_result};
+use lb_lab::lab::{Lab, Namespace, join_result};
 use lb_lab::traffic::Failure;
 use lb_lab::traffic::read_back::Client;
-use lb_lab::wait::{interrupted, wait_until};
+use lb_lab::wait::wait_until;
 
-use super::balancers::{Balancers, Way};
+use super::TIMEOUT;
+use super::balancers::{self, address_of};
 use super::cluster::Cluster as _;
-use super::{NODES, TIMEOUT};
 use crate::Effort;
+use crate::failover::harness::Way::{self, FreshReads, Haproxy, LeaderReads, PlainReads};
+use crate::failover::harness::{NODES, Results, Table, collect_rounds, in_lab};
 use crate::report::Row;
 use crate::scale::cpu_seconds;
 
 /// The name of this benchmark in its rows and files.
 pub const NAME: &str = "fresh-reads";
-const STALE: &str = "stale reads";
+/// The row for writes that a later read has missed.
+pub(crate) const STALE: &str = "stale reads";
 /// The key of all loads that only read.
 const KEY: &str = "key";
 /// The average time between two requests of a client that sends 100 a second.
 const INTERVAL: Duration = Duration::from_millis(10);
 const READ_COST: Duration = Duration::from_millis(1);
 
-/// The name of a path, and its port.
-type Path = (&'static str, SocketAddrV4);
-const FRESH: Path = (
-    "lb, fresh_reads",
-    SocketAddrV4::new(address::BALANCER, 8082),
-);
-const PLAIN: Path = ("lb, reads", Way::Lb.address());
-const LEADER: Path = ("lb, no reads", SocketAddrV4::new(address::BALANCER, 8083));
-const HAPROXY: Path = (Way::Haproxy.name(), Way::Haproxy.address());
-
 /// Measures all rows.
 pub fn run(effort: Effort) -> Result<Vec<Row>> {
-    let spec = Spec::for_test(NODES.len()).steady_cluster();
-    let spec = spec.without_connection_tracking("all hosts share the CPUs");
-    let lab = Lab::new(&spec.without_peer_program())?;
-    let keys = "pool = 'kv'\nmode = 'http'\nroute = 'leader'";
-    let toml = format!(
-        "{}[service.leader]\nlisten = '{}'\n{keys}\n\
-         [service.fresh]\nlisten = '{}'\n{keys}\nreads = 'replicas-first'\nfresh_reads = true\n",
-        RaftCluster::lb_toml(&lab)?,
-        LEADER.1,
-        FRESH.1
-    );
     let (rounds, turn) = match effort {
         Effort::Full => (7, Duration::from_millis(1200)),
         Effort::Quick => (3, Duration::from_secs(1)),
         Effort::Smoke => (1, Duration::from_secs(1)),
     };
-    let mut bench = Bench {
-        cluster: RaftCluster::start(&lab)?,
-        lab: &lab,
-        rounds,
-        turn,
-    };
-    let balancers = Balancers::start::<RaftCluster>(&lab, toml)?;
-    let rows = bench.measure();
-    rows.with_context(|| format!("log of lb:\n{}", balancers.lb.last_lines(20)))
-}
-
-/// Returns true if this row counts writes that a read with `fresh_reads` has missed.
-pub fn shows_harm(row: &Row) -> bool {
-    row.bench == NAME && row.name == STALE && row.path == FRESH.0 && row.max > 0.0
+    in_lab(crate::benchmark_spec(NODES.len()).steady_cluster(), |lab| {
+        let keys = "pool = 'kv'\nmode = 'http'\nroute = 'leader'";
+        let toml = format!(
+            "{}[service.leader]\nlisten = '{}'\n{keys}\n\
+             [service.fresh]\nlisten = '{}'\n{keys}\nreads = 'replicas-first'\nfresh_reads = true\n",
+            RaftCluster::lb_toml(lab)?,
+            address_of(LeaderReads),
+            address_of(FreshReads)
+        );
+        let mut bench = Bench {
+            cluster: RaftCluster::start(lab)?,
+            lab,
+            rounds,
+            turn,
+        };
+        let _balancers = balancers::start(lab, &toml, &RaftCluster::haproxy_routes())?;
+        bench.measure()
+    })
 }
 
 struct Bench<'a> {
     lab: &'a Lab,
     cluster: RaftCluster,
-    rounds: usize,
+    rounds: u32,
     /// How long one path is measured in a round.
     turn: Duration,
 }
@@ -103,34 +89,27 @@ impl Bench<'_> {
     /// Waits until each path serves, and returns the leader.
     fn settle(&self) -> Result<usize> {
         self.cluster.settle(self.lab)?;
-        for path @ (name, port) in [LEADER, PLAIN, HAPROXY, FRESH] {
-            let mut client = Client::new(port);
+        for way in [LeaderReads, PlainReads, Haproxy, FreshReads] {
+            let mut client = Client::new(address_of(way));
             let mut serves = || {
                 let read = client.write(KEY).and_then(|()| client.read(KEY));
-                read.is_ok_and(|it| it.is_from_follower == (path != LEADER))
+                read.is_ok_and(|it| it.is_from_follower == (way != LeaderReads))
             };
             let serves = (self.lab.client()).enter(|| wait_until(TIMEOUT, &mut serves));
-            ensure!(serves, "{name} does not serve");
+            ensure!(serves, "{} does not serve", way.name());
         }
         self.cluster.settle(self.lab)
     }
 
-    /// Calls `measure` for the paths in turns. Returns the series of each path and each of its values.
-    fn in_turns<const N: usize, const VALUES: usize>(
+    /// Calls `measure` with the address of each way, in each round.
+    fn in_turns<T>(
         &self,
-        paths: [Path; N],
-        mut measure: impl FnMut(SocketAddrV4) -> Result<[f64; VALUES]>,
-    ) -> Result<[[Vec<f64>; VALUES]; N]> {
-        let mut series = paths.map(|_| [const { Vec::new() }; VALUES]);
-        for _ in 0..self.rounds {
-            for ((name, port), series) in paths.into_iter().zip(&mut series) {
-                ensure!(!interrupted(), "interrupted");
-                for (series, value) in series.iter_mut().zip(measure(port).context(name)?) {
-                    series.push(value);
-                }
-            }
-        }
-        Ok(series)
+        name: &str,
+        ways: &[Way],
+        measure: impl Fn(SocketAddrV4) -> Result<T>,
+    ) -> Result<Results<T>> {
+        let turn = |&way: &Way| Ok((way, measure(address_of(way)).context(way.name())?));
+        collect_rounds(name, self.rounds, |_| ways.iter().map(turn).collect())
     }
 
     /// Lets each client repeat `request` for a turn, with random times around `interval` between the starts.
@@ -171,75 +150,73 @@ impl Bench<'_> {
     }
 
     fn stale_reads(&self) -> Result<Vec<Row>> {
-        let paths = [FRESH, PLAIN, HAPROXY];
-        let series = self.in_turns(paths, |port| {
+        let counts = self.in_turns(STALE, &[FreshReads, PlainReads, Haproxy], |port| {
             let reads = self.load((self.lab.client(), port), (1, Duration::ZERO), |client| {
                 let key = fastrand::u128(..).to_string();
                 client.write(&key).and_then(|()| client.read(&key))
             })?;
             let stale = reads.iter().filter(|it| it.value.is_stale).count();
-            Ok([reads.len() as f64, stale as f64])
+            Ok((reads.len() as u64, stale as u64))
         })?;
-        let rows = paths.iter().zip(series).flat_map(|(path, [all, stale])| {
-            [("writes that were read back", all), (STALE, stale)]
-                .map(|(name, counts)| row(name, *path, "count", &[counts.iter().sum()]))
-        });
-        Ok(rows.collect())
+        let mut table = Table::new(NAME, "");
+        for (way, counts) in counts {
+            let all = counts.iter().map(|(all, _)| all).sum();
+            let stale = counts.iter().map(|(_, stale)| stale).sum();
+            table.add_total("writes that were read back", way, "count", all);
+            table.add_total(STALE, way, "count", stale);
+        }
+        Ok(table.rows)
     }
 
     fn followers_share(&self) -> Result<Vec<Row>> {
-        let paths = [FRESH, HAPROXY];
-        let series = self.in_turns(paths, |port| {
+        let name = "followers' share beside 100 writes/s";
+        let shares = self.in_turns(name, &[FreshReads, Haproxy], |port| {
             let way = (self.lab.client(), port);
             let (reads, _) = together(
                 || self.load(way, (4, INTERVAL), |client| client.read(KEY)),
                 || self.load(way, (1, INTERVAL), |client| client.write("other")),
             )?;
             let at_followers = reads.iter().filter(|it| it.value.is_from_follower);
-            Ok([100.0 * at_followers.count() as f64 / reads.len() as f64])
+            Ok(100.0 * at_followers.count() as f64 / reads.len() as f64)
         })?;
-        let name = "followers' share beside 100 writes/s";
-        let rows = paths.into_iter().zip(series);
-        Ok(Vec::from_iter(
-            rows.map(|(path, [shares])| row(name, path, "%", &shares)),
-        ))
+        let mut table = Table::new(NAME, "");
+        table.add_rounds(name, "%", &shares, |&share| share);
+        Ok(table.rows)
     }
 
     /// Measures the median of the reads, and beside them that of the leader's answer to a check.
     fn read_times(&self, load: &str, clients: usize, interval: Duration) -> Result<Vec<Row>> {
         let check = (self.lab.balancer(), health_address(self.settle()?));
-        let [[fresh, round_trip], [plain, _], [haproxy, _]] =
-            self.in_turns([FRESH, PLAIN, HAPROXY], |port| {
-                let way = (self.lab.client(), port);
-                let (reads, checks) = together(
-                    || self.load(way, (clients, interval), |client| client.read(KEY)),
-                    || {
-                        self.load(check, (1, INTERVAL), |it| {
-                            it.request("GET", "/primary", None)
-                        })
-                    },
-                )?;
-                Ok([median(&reads), median(&checks)])
-            })?;
-        let added = Vec::from_iter(fresh.iter().zip(&plain).map(|(fresh, plain)| fresh - plain));
-        let rows = [
-            ("median read", FRESH, fresh),
-            ("median read", PLAIN, plain),
-            ("median read", HAPROXY, haproxy),
-            ("added to the median", FRESH, added),
-            ("round trip to a check's path", FRESH, round_trip),
-        ];
-        let rows =
-            rows.map(|(what, path, times)| row(&format!("{load}: {what}"), path, "ms", &times));
-        Ok(rows.into())
+        let send_check = |client: &mut Client| client.request("GET", "/primary", None);
+        let medians = self.in_turns(load, &[FreshReads, PlainReads, Haproxy], |port| {
+            let way = (self.lab.client(), port);
+            let (reads, checks) = together(
+                || self.load(way, (clients, interval), |client| client.read(KEY)),
+                || self.load(check, (1, INTERVAL), send_check),
+            )?;
+            Ok((median(&reads), median(&checks)))
+        })?;
+        let mut table = Table::new(NAME, load);
+        table.add_rounds("median read", "ms", &medians, |&(read, _)| read);
+        let rounds = medians[&FreshReads].iter().zip(&medians[&PlainReads]);
+        let (added, checks): (Vec<_>, Vec<_>) = rounds
+            .map(|((fresh, check), (plain, _))| (fresh - plain, *check))
+            .unzip();
+        let path = FreshReads.name();
+        table.add("added to the median", path, "ms", &added);
+        table.add("round trip to a check's path", path, "ms", &checks);
+        Ok(table.rows)
     }
 
     /// Measures the time for each read, because the paths pass different numbers of reads.
     fn leader_cpu(&self) -> Result<Vec<Row>> {
         let leader = self.settle()?;
         let pid = self.cluster.pid(leader).context("the leader has exited")?;
-        let paths = [LEADER, FRESH, HAPROXY];
-        let series = self.in_turns(paths, |port| {
+        let (load, ways) = (
+            "64 clients, reads of 1 ms",
+            [LeaderReads, FreshReads, Haproxy],
+        );
+        let results = self.in_turns(load, &ways, |port| {
             let (before, way) = (cpu_seconds(pid)?, (self.lab.client(), port));
             let reads = self.load(way, (64, Duration::ZERO), |client| client.read(KEY))?;
             let (used, reads) = (cpu_seconds(pid)? - before, reads.len() as f64);
@@ -248,23 +225,14 @@ impl Bench<'_> {
                 is_same,
                 "the leader has changed, so this machine is too busy"
             );
-            Ok([used * 1e3 / reads, reads / self.turn.as_secs_f64()])
+            Ok((used * 1e3 / reads, reads / self.turn.as_secs_f64()))
         })?;
-        let mut rows = Vec::new();
-        let metrics = [("leader's CPU time per read", "ms"), ("reads", "1/s")];
-        for (index, (what, unit)) in metrics.into_iter().enumerate() {
-            let name = format!("64 clients, reads of 1 ms: {what}");
-            let baseline = row(&name, LEADER, unit, &series[0][index]);
-            rows.extend(paths.into_iter().zip(&series).map(|(path, values)| {
-                row(&name, path, unit, &values[index]).compare_with(&baseline, LEADER.0)
-            }));
-        }
-        Ok(rows)
+        let mut table = Table::new(NAME, load);
+        table.add_rounds("leader's CPU time per read", "ms", &results, |it| it.0);
+        table.add_rounds("reads", "1/s", &results, |it| it.1);
+        table.compare(&ways, LeaderReads);
+        Ok(table.rows)
     }
-}
-
-fn row(name: &str, (path, _): Path, unit: &str, values: &[f64]) -> Row {
-    Row::new(NAME, name, path, unit, values)
 }
 
 fn together<A, B: Send>(

@@ -1,16 +1,18 @@
 //! `failover --http`: `raft-node`, and the files of the balancers for it.
 
-use anyhow::Result;
-use lb_lab::cluster::{HEALTH_PORT, RaftCluster, api_address};
+use std::fs;
+
+use anyhow::{Result, ensure};
+use lb_lab::cluster::{API_PORT, HEALTH_PORT, RaftCluster, api_address};
+use lb_lab::http;
 use lb_lab::lab::{Lab, address};
 
-use super::balancers::{Way, for_each_node};
+use super::balancers::address_of;
 use super::client::{HTTP_LIBRARIES, Library};
 use super::cluster::{Cluster, Stop};
-use super::copies::Copies;
-use super::{NAME, NODES, TIMEOUT};
-use crate::failover::scenario::Scenario;
-use crate::options::HttpScenario;
+use super::{NAME, TIMEOUT, copies};
+use crate::failover::harness::{Copies, NODES, Way, backup_lines, server_lines};
+use crate::options::{HttpScenario, Scenario};
 
 impl Cluster for RaftCluster {
     const BENCH: &str = NAME;
@@ -20,7 +22,7 @@ impl Cluster for RaftCluster {
         Self::start(lab)
     }
 
-    fn rounds(scenario: HttpScenario) -> usize {
+    fn rounds(scenario: HttpScenario) -> u32 {
         match scenario {
             HttpScenario::RollingRestart => 1,
             HttpScenario::KillFollower | HttpScenario::StopFollower => 2,
@@ -30,7 +32,7 @@ impl Cluster for RaftCluster {
 
     fn lb_toml(_: &Lab) -> Result<String> {
         let servers = NODES.map(|id| address::node(id).to_string());
-        let listen = Way::Lb.address();
+        let listen = address_of(Way::Lb);
         Ok(format!(
             r#"hook = "none"
 [pool.kv]
@@ -49,15 +51,8 @@ reads = "replicas-first"
     /// Until a check finds the next leader, the writes try the other nodes as backup servers. A 503 of
     /// `raft-node` means that the write was not applied, so it is retried.
     fn haproxy_routes() -> String {
-        let checked = for_each_node(|id| {
-            format!("server n{id} {} check port {HEALTH_PORT}", api_address(id))
-        });
-        let backups = for_each_node(|id| {
-            format!(
-                "server any{id} {} backup track ready/n{id}",
-                api_address(id)
-            )
-        });
+        let checked = server_lines(API_PORT, &format!("check port {HEALTH_PORT}"));
+        let backups = backup_lines(API_PORT, "ready");
         format!(
             "use_backend ready if METH_GET
   default_backend leader
@@ -104,7 +99,23 @@ backend leader
         node as u64
     }
 
+    /// A run does not fill the first segment of the logs, so no node has deleted entries.
     fn copies(&self, lab: &Lab) -> Result<Copies> {
-        Copies::read(lab)
+        let mut logs = Vec::new();
+        for id in NODES {
+            // A linearizable read waits until the node has all committed entries.
+            let read = || http::get(api_address(id), "/kv/bench", TIMEOUT);
+            let status = lab.client().enter(read)?.status;
+            ensure!(status == 200, "n{id} answers a read with {status}");
+            let mut log = Vec::new();
+            for file in fs::read_dir(lab.data_directory().join(format!("n{id}")))? {
+                let file = file?;
+                if file.file_name().to_string_lossy().starts_with("log-") {
+                    log.extend(fs::read(file.path())?);
+                }
+            }
+            logs.push(log);
+        }
+        Ok(copies::from_logs(&logs))
     }
 }

@@ -9,7 +9,8 @@ use lb_lab::lab::{Lab, address};
 use serde_json::{Value, json};
 
 use super::TIMEOUT;
-use super::cluster::{API_PORT, NODES};
+use super::cluster::API_PORT;
+use crate::failover::harness::NODES;
 
 const GET_TIMEOUT: Duration = Duration::from_secs(3);
 

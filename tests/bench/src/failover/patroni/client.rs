@@ -3,12 +3,12 @@
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
-use lb_lab::lab::{Lab, Process};
+use anyhow::{Context as _, Result};
+use lb_lab::lab::Lab;
 use nix::time::{ClockId, clock_gettime};
 
-use super::way::Way;
-use crate::failover::compared_balancer::new_lines;
+use super::settings::connection_string;
+use crate::failover::harness::{Client, Output, Way};
 
 /// Debian's interpreter, which has `psycopg2` because Patroni needs it.
 const PYTHON: &str = "/usr/bin/python3";
@@ -54,53 +54,19 @@ impl Attempt {
     }
 }
 
-/// A running `client.py`.
-#[derive(Debug)]
-pub(super) struct Client {
-    pub(super) way: Way,
-    /// The attempts that were read. The caller removes those that it no longer needs.
-    pub(super) attempts: Vec<Attempt>,
-    process: Process,
-    /// Number of bytes of the output that were read.
-    read: u64,
-}
-
-impl Client {
-    pub(super) fn start(lab: &Lab, way: Way) -> Result<Self> {
-        let mut command = Command::new(PYTHON);
-        command.args(["-c", include_str!("client.py"), &way.connection_string()]);
-        // The language of the errors.
-        command.env("LC_ALL", "C");
-        let log = lab.run_directory().join(format!("client-{way:?}.log"));
-        Ok(Self {
-            way,
-            attempts: Vec::new(),
-            process: lab.client().spawn(command, &log)?,
-            read: 0,
-        })
-    }
-
-    /// Reads new attempts.
-    pub(super) fn refresh(&mut self) -> Result<()> {
-        if let Some(status) = self.process.exit_status() {
-            bail!("a client exited ({status}):\n{}", self.last_lines());
-        }
-        for line in new_lines(self.process.log(), &mut self.read)? {
-            let attempt = Attempt::parse(&line);
-            let attempt = attempt.with_context(|| format!("unexpected output of a client: {line}"));
-            self.attempts.push(attempt?);
-        }
+impl Output for Vec<Attempt> {
+    fn add(&mut self, line: &str) -> Result<()> {
+        let attempt = Attempt::parse(line);
+        self.push(attempt.with_context(|| format!("unexpected output of a client: {line}"))?);
         Ok(())
     }
+}
 
-    /// Returns true if the last attempt was a write on `node`.
-    pub(super) fn writes_to(&self, node: usize) -> bool {
-        let last = self.attempts.last();
-        last.is_some_and(|attempt| attempt.outcome == Outcome::Written(node))
-    }
-
-    /// Returns the last attempts with their errors, for error messages.
-    pub(super) fn last_lines(&self) -> String {
-        format!("{}:\n{}", self.way.name(), self.process.last_lines(3))
-    }
+/// Starts `client.py`.
+pub(super) fn start(lab: &Lab, way: Way) -> Result<Client<Vec<Attempt>>> {
+    let mut command = Command::new(PYTHON);
+    command.args(["-c", include_str!("client.py"), &connection_string(way)]);
+    // The language of the errors.
+    command.env("LC_ALL", "C");
+    Client::start(lab, way, "psycopg2", way.slug(), command, Vec::new())
 }

@@ -1,19 +1,19 @@
 //! Three nodes with Patroni, PostgreSQL and vip-manager, an etcd on another host, and their faults.
 
 use std::fs;
-use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use lb_lab::lab::{Lab, NIC, Namespace, Process, address, ip};
+use lb_lab::lab::{Lab, NIC, Process, address, ip};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::way::MANAGED_VIP;
-use super::{Fault, TIMEOUT, api};
+use super::settings::MANAGED_VIP;
+use super::{TIMEOUT, api};
+use crate::failover::harness::{NODES, set_link, third_host, third_namespace};
+use crate::options::Fault;
 
-pub(crate) const NODES: [usize; 3] = [1, 2, 3];
 /// PostgreSQL's port.
 pub(crate) const PORT: u16 = 5432;
 /// The port of Patroni's API.
@@ -21,16 +21,6 @@ pub(crate) const API_PORT: u16 = 8008;
 /// vip-manager 1 polls etcd, by default once per second. Later versions watch the key, and a short
 /// interval comes close to that.
 const VIP_MANAGER_INTERVAL_MS: &str = "50";
-
-/// Returns the address of the host with etcd and HAProxy.
-pub(crate) fn third_host() -> Ipv4Addr {
-    address::client(2)
-}
-
-/// Returns the namespace of the host with etcd and HAProxy.
-pub(crate) fn third_namespace(lab: &Lab) -> &Namespace {
-    &lab.clients()[1]
-}
 
 #[derive(Debug)]
 struct Node {
@@ -132,17 +122,6 @@ impl Cluster {
         node.patroni = start_patroni(lab, id)?;
         Ok(())
     }
-
-    /// Returns the last log lines of all nodes, for error messages.
-    pub(crate) fn logs(&self) -> String {
-        let logs = NODES.iter().zip(&self.nodes).map(|(id, node)| {
-            let patroni = node.patroni.last_lines(10);
-            let vip_manager = node.vip_manager.iter().map(|it| it.last_lines(3));
-            let vip_manager: String = vip_manager.collect();
-            format!("n{id}:\n{patroni}\n{vip_manager}\n")
-        });
-        logs.collect()
-    }
 }
 
 /// vip-manager 1 only knows version 2 of etcd's API, and later versions only version 3.
@@ -242,8 +221,4 @@ fn start_vip_manager(lab: &Lab, id: usize) -> Result<Process> {
     command.args(["--interval", VIP_MANAGER_INTERVAL_MS]);
     let log = lab.run_directory().join(format!("vip-manager-n{id}.log"));
     lab.node(id).spawn_server(command, &log)
-}
-
-fn set_link(lab: &Lab, id: usize, state: &str) -> Result<()> {
-    ip::batch(lab.switch().name(), &[format!("link set n{id} {state}")])
 }

@@ -2,35 +2,32 @@
 //! the same time, so the duration of Patroni's own work cancels out of their differences.
 //!
 //! - `cluster`: the servers and their faults. [`api`]: requests to Patroni.
-//! - `way`: `lb` and its rivals. `client`: the client of each way.
+//! - `settings`: how `lb` and its rivals reach the primary. `client`: the client of each way.
 //! - `table`: the result rows.
 
 pub mod api;
 mod client;
 pub(super) mod cluster;
+pub(super) mod settings;
 mod table;
-mod way;
 
-use std::fs;
-use std::io::{Read as _, Write as _};
-use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use clap::ValueEnum as _;
-use lb_lab::balancer::Balancer;
-use lb_lab::lab::{Lab, Process};
-use lb_lab::wait::{interrupted, pause, wait_for};
+use anyhow::Result;
+use lb_lab::lab::Lab;
+use lb_lab::wait::pause;
 
-use self::client::Client;
-use self::cluster::{Cluster, NODES, third_namespace};
+use self::client::{Attempt, Outcome};
+use self::cluster::Cluster;
 use self::table::Outage;
-use self::way::Way;
+use super::harness::{
+    self, Balancers, NODES, Polling, Table, Way, collect_rounds, in_lab, measure_scenarios,
+};
 use crate::Effort;
-pub use crate::options::Fault;
+use crate::options::Fault;
 use crate::report::Row;
+
+type Testbed<'a> = harness::Testbed<'a, Cluster, Vec<Attempt>>;
 
 /// The name of this benchmark in its rows and files.
 pub const NAME: &str = "failover-patroni";
@@ -63,134 +60,70 @@ impl Fault {
 
 /// Measures these faults, or all if the list is empty.
 pub fn run(effort: Effort, faults: &[Fault]) -> Result<Vec<Row>> {
-    let faults = match faults {
-        [] => Fault::value_variants(),
-        selected => selected,
+    in_lab(crate::benchmark_spec(NODES.len()).clients(2), |lab| {
+        let mut testbed = start(lab)?;
+        // The next round repairs the node, so that the last round need not wait for that.
+        let mut last_fault = None;
+        measure_scenarios(faults, |fault| {
+            let outages = collect_rounds(fault.name(), fault.rounds(effort), |round| {
+                if let Some((fault, node)) = last_fault {
+                    testbed.system.repair(lab, fault, node)?;
+                }
+                let primary = testbed.wait("a stable cluster", settled_primary)?;
+                pause(PHASE_STEP * round);
+                last_fault = Some((fault, primary));
+                measure_outages(&mut testbed, fault, primary)
+            })?;
+            let mut table = Table::new(NAME, fault.name());
+            table::add_outages(&mut table, &outages);
+            Ok(table.rows)
+        })
+    })
+}
+
+fn start(lab: &Lab) -> Result<Testbed<'_>> {
+    let (cluster, polling) = (Cluster::start(lab, true)?, Polling::within(TIMEOUT));
+    polling.wait("Patroni", || api::settled_primary(lab))?;
+    let mut balancers = Balancers::start_tcp(lab, &settings::lb_toml(), &settings::haproxy_cfg())?;
+    let lb = &mut balancers.lb;
+    lb.wait_for_status("waiting for a leader", TIMEOUT, |status| {
+        !status.targets("write").is_empty()
+    })?;
+    let mut testbed = Testbed::new(lab, cluster, balancers, polling);
+    for way in settings::WAYS {
+        testbed.clients.push(client::start(lab, way)?);
+    }
+    Ok(testbed)
+}
+
+/// Injects the fault into the primary `old`, and returns when all clients write to the next primary.
+fn measure_outages(
+    testbed: &mut Testbed<'_>,
+    fault: Fault,
+    old: usize,
+) -> Result<Vec<(Way, Outage)>> {
+    for client in &mut testbed.clients {
+        client.output.clear();
+    }
+    let fault_time = client::now()?;
+    testbed.system.inject(testbed.lab, fault, old)?;
+    testbed.wait("writes on the next primary", |testbed| {
+        let clients = testbed.clients.iter();
+        let outages = clients.map(|it| Some((it.way, Outage::of(&it.output, fault_time, old)?)));
+        outages.collect()
+    })
+}
+
+/// Returns the primary, if the cluster is stable and all ways lead only to the primary.
+fn settled_primary(testbed: &Testbed<'_>) -> Option<usize> {
+    let last_attempts = || testbed.clients.iter().map(|client| client.output.last());
+    let has_all_writes = |&id: &usize| {
+        last_attempts().all(|last| last.is_some_and(|it| it.outcome == Outcome::Written(id)))
     };
-    let mut testbed = Testbed::start()?;
-    let mut rows = Vec::new();
-    for &fault in faults {
-        let mut rounds = Vec::new();
-        for round in 0..fault.rounds(effort) {
-            let outages = testbed.run_round(fault, PHASE_STEP * round);
-            if interrupted() {
-                return Ok(rows);
-            }
-            let context = || format!("{}, round {round}\n{}", fault.name(), testbed.logs());
-            rounds.push(outages.with_context(context)?);
-        }
-        rows.extend(table::rows(fault.name(), &rounds));
-    }
-    Ok(rows)
-}
-
-/// The cluster, the balancers and the clients. The lab is last, so that it is dropped last.
-struct Testbed {
-    clients: Vec<Client>,
-    balancer: Balancer,
-    _haproxy: Process,
-    haproxy_socket: PathBuf,
-    cluster: Cluster,
-    /// The fault of the last round and its node. The next round repairs the node.
-    last_fault: Option<(Fault, usize)>,
-    lab: Lab,
-}
-
-impl Testbed {
-    fn start() -> Result<Self> {
-        let spec = crate::benchmark_spec(NODES.len()).clients(2);
-        let lab = Lab::new(&spec.without_peer_program())?;
-        let cluster = Cluster::start(&lab, true)?;
-        let primary = wait_for(TIMEOUT, || api::settled_primary(&lab));
-        primary.with_context(|| format!("Patroni does not start:\n{}", cluster.logs()))?;
-
-        let mut balancer = Balancer::with_configuration(&lab, &way::lb_toml())?;
-        balancer.start_process()?;
-        let run = lab.run_directory();
-        let (file, haproxy_socket) = (run.join("haproxy.cfg"), run.join("rival.sock"));
-        fs::write(&file, way::haproxy_cfg(&haproxy_socket))?;
-        let mut haproxy = Command::new("haproxy");
-        haproxy.arg("-db").arg("-f").arg(file);
-        let haproxy = third_namespace(&lab).spawn(haproxy, &run.join("haproxy.log"))?;
-        balancer.wait_for_status("waiting for a leader", TIMEOUT, |status| {
-            !status.targets("write").is_empty()
-        })?;
-        let clients = Way::ALL.into_iter().map(|way| Client::start(&lab, way));
-        Ok(Self {
-            clients: clients.collect::<Result<_>>()?,
-            balancer,
-            _haproxy: haproxy,
-            haproxy_socket,
-            cluster,
-            last_fault: None,
-            lab,
-        })
-    }
-
-    /// Waits until everything is stable, and then for `delay`. Injects the fault, and returns when
-    /// all clients write to the next primary.
-    fn run_round(&mut self, fault: Fault, delay: Duration) -> Result<Vec<Outage>> {
-        if let Some((fault, node)) = self.last_fault.take() {
-            self.cluster.repair(&self.lab, fault, node)?;
-        }
-        let old = self.wait("a stable cluster", |testbed| testbed.settled_primary())?;
-        pause(delay);
-        for client in &mut self.clients {
-            client.attempts.clear();
-        }
-        let fault_time = client::now()?;
-        self.cluster.inject(&self.lab, fault, old)?;
-        self.last_fault = Some((fault, old));
-        self.wait("writes on the next primary", |testbed| {
-            let outage =
-                |client: &Client| Outage::of(client.way, &client.attempts, fault_time, old);
-            testbed.clients.iter().map(outage).collect()
-        })
-    }
-
-    /// Reads the attempts of the clients until `poll` returns a value.
-    fn wait<T>(&mut self, what: &str, poll: impl Fn(&Self) -> Option<T>) -> Result<T> {
-        let found = wait_for(TIMEOUT, || {
-            match self.clients.iter_mut().try_for_each(Client::refresh) {
-                Ok(()) => poll(self).map(Ok),
-                Err(error) => Some(Err(error)),
-            }
-        });
-        found.with_context(|| format!("timeout while waiting for {what}"))?
-    }
-
-    /// Returns the primary, if the cluster is stable and all ways lead only to the primary.
-    fn settled_primary(&self) -> Option<usize> {
-        let mut nodes = NODES.into_iter();
-        let node = nodes.find(|&id| self.clients.iter().all(|client| client.writes_to(id)))?;
-        let servers = &self.balancer.status().ok()?.pools[0].servers;
-        let is_settled = servers.iter().filter(|server| server.state == "UP").count()
-            == NODES.len()
-            && self.haproxy_servers()? == [format!("n{node}")]
-            && api::settled_primary(&self.lab)? == node;
-        is_settled.then_some(node)
-    }
-
-    /// Returns the servers that get connections from HAProxy.
-    fn haproxy_servers(&self) -> Option<Vec<String>> {
-        /// The column `status` of `show stat`.
-        const STATUS: usize = 17;
-        let mut socket = UnixStream::connect(&self.haproxy_socket).ok()?;
-        // Type 4 selects the servers.
-        socket.write_all(b"show stat -1 4 -1\n").ok()?;
-        let mut text = String::new();
-        socket.read_to_string(&mut text).ok()?;
-        let servers = text.lines().filter_map(|line| {
-            let columns: Vec<&str> = line.split(',').collect();
-            let is_up = columns.get(STATUS)?.starts_with("UP");
-            is_up.then(|| columns[1].to_owned())
-        });
-        Some(servers.collect())
-    }
-
-    fn logs(&self) -> String {
-        let clients: Vec<String> = self.clients.iter().map(Client::last_lines).collect();
-        let (cluster, lb) = (self.cluster.logs(), self.balancer.last_lines(10));
-        format!("{cluster}log of lb:\n{lb}\n{}\n", clients.join("\n"))
-    }
+    let node = NODES.into_iter().find(has_all_writes)?;
+    let servers = &testbed.balancers.lb.status().ok()?.pools[0].servers;
+    let is_settled = servers.iter().filter(|it| it.state == "UP").count() == NODES.len()
+        && testbed.balancers.haproxy.sends_only_to("write", &[node])
+        && api::settled_primary(testbed.lab)? == node;
+    is_settled.then_some(node)
 }

@@ -5,15 +5,19 @@ use std::process::Command;
 use anyhow::Result;
 use lb_lab::lab::{Lab, address};
 
-use super::{Servers, output_of};
+use super::Servers;
+use crate::failover::harness::{NODES, output_of};
 use crate::failover::patroni::api;
-use crate::failover::patroni::cluster::{API_PORT, Cluster, NODES};
+use crate::failover::patroni::cluster::{API_PORT, Cluster};
 
 /// Runs a statement on a node. Returns the rows, with spaces between the columns.
 pub(super) fn query(lab: &Lab, id: usize, statement: &str) -> Result<String> {
     let mut psql = Command::new("psql");
     psql.args(["-XAt", "-F", " ", "-U", "postgres", "-c", statement]);
-    output_of(lab, psql.arg("-h").arg(address::node(id).to_string()))
+    output_of(
+        lab.client(),
+        psql.arg("-h").arg(address::node(id).to_string()),
+    )
 }
 
 pub(super) fn create_table(lab: &Lab, primary: usize) -> Result<()> {
@@ -32,7 +36,10 @@ pub(super) fn enable_tls(lab: &Lab) -> Result<()> {
     let file = lab.data_directory().join("server.pem");
     let script = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes \
                   -subj /CN=db -keyout \"$0\" -out \"$0\" && chown postgres \"$0\" && chmod 600 \"$0\"";
-    output_of(lab, Command::new("sh").args(["-c", script]).arg(&file))?;
+    output_of(
+        lab.client(),
+        Command::new("sh").args(["-c", script]).arg(&file),
+    )?;
     let file = format!("'{}'", file.display());
     for id in NODES {
         for (key, value) in [
@@ -61,9 +68,5 @@ impl Servers for Cluster {
 
     fn stored_writes(&self, lab: &Lab, primary: usize) -> Result<String> {
         query(lab, primary, "select client, number from requests")
-    }
-
-    fn logs(&self) -> String {
-        Self::logs(self)
     }
 }

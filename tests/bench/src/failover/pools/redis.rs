@@ -7,14 +7,15 @@ use std::process::Command;
 use anyhow::Result;
 use lb_lab::lab::{Lab, Process, address};
 
-use super::{Servers, output_of};
-use crate::failover::patroni::cluster::{NODES, third_host, third_namespace};
+use super::Servers;
+use crate::failover::harness::{NODES, output_of, third_host, third_namespace};
 
 pub(super) const PORT: u16 = 6379;
 const SENTINEL_PORT: u16 = 26379;
 
+/// Dropping it kills the processes.
 pub(super) struct Redis {
-    processes: Vec<Process>,
+    _processes: Vec<Process>,
 }
 
 impl Redis {
@@ -42,7 +43,9 @@ impl Redis {
         sentinel.arg(file).arg("--sentinel");
         let log = lab.run_directory().join("sentinel.log");
         processes.push(third_namespace(lab).spawn_server(sentinel, &log)?);
-        Ok(Self { processes })
+        Ok(Self {
+            _processes: processes,
+        })
     }
 }
 
@@ -53,7 +56,7 @@ fn command_line(host: Ipv4Addr, port: u16, request: &str) -> Vec<String> {
 
 fn ask(lab: &Lab, host: Ipv4Addr, port: u16, request: &str) -> Result<String> {
     let line = command_line(host, port, request);
-    output_of(lab, Command::new(&line[0]).args(&line[1..]))
+    output_of(lab.client(), Command::new(&line[0]).args(&line[1..]))
 }
 
 impl Servers for Redis {
@@ -80,10 +83,5 @@ impl Servers for Redis {
 
     fn stored_writes(&self, lab: &Lab, primary: usize) -> Result<String> {
         ask(lab, address::node(primary), PORT, "lrange requests 0 -1")
-    }
-
-    fn logs(&self) -> String {
-        let logs = self.processes.iter().map(|it| it.last_lines(5) + "\n");
-        logs.collect()
     }
 }

@@ -3,23 +3,25 @@
 //! so a round has each incident twice: with the busy pool at `lb`, and at HAProxy.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::ValueEnum as _;
-use lb_lab::lab::{Lab, Spec, address, firewall};
-use lb_lab::wait::{interrupted, pause};
+use lb_lab::lab::{Lab, address, firewall};
+use lb_lab::wait::pause;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::balancers::{Balancers, Service, Way};
-use super::client::{Client, Library};
+use super::client::{Library, Programs};
 use super::postgresql::{create_table, query};
-use super::{Servers as _, wait, wait_for_recovery};
+use super::settings::{Service, start_from_init};
+use super::{POLLING, RECOVERY_REQUESTS, Servers as _};
+use crate::failover::harness::{self, LOST, NODES, Table, Way, measure_scenarios, play_rounds};
 use crate::failover::patroni::api;
-use crate::failover::patroni::cluster::{API_PORT, Cluster, NODES, PORT};
+use crate::failover::patroni::cluster::{API_PORT, Cluster, PORT};
 use crate::options::{Fault, Incident, Options};
 use crate::report::Row;
+
+type Testbed<'a> = harness::Testbed<'a, Cluster>;
 
 /// The name of this benchmark in its rows and files.
 pub const NAME: &str = "failover-scoreboard";
@@ -38,221 +40,155 @@ struct Score {
     longest_ms: u64,
 }
 
-/// The scores of an incident, by rate and balancer.
+/// The scores of an incident, by rate and by the name of the balancer.
 type Scores = BTreeMap<(u32, &'static str), Score>;
 
-/// Measures these incidents, or all if the list is empty. `directory` has the clients.
-pub(super) fn run(incidents: &[Incident], options: &Options, directory: &Path) -> Result<Vec<Row>> {
-    let incidents = match incidents {
-        [] => Incident::value_variants(),
-        selected => selected,
-    };
-    let rounds = options.rounds.unwrap_or(1);
-    let (mut testbed, mut rows) = (Testbed::start(options)?, Vec::new());
-    for &incident in incidents {
+/// Measures these incidents, or all if the list is empty.
+pub(super) fn run(
+    lab: &Lab,
+    incidents: &[Incident],
+    options: &Options,
+    programs: Programs<'_>,
+) -> Result<Vec<Row>> {
+    let cluster = Cluster::start(lab, false)?;
+    create_table(lab, POLLING.wait("Patroni", || api::settled_primary(lab))?)?;
+    let testbed = &mut Testbed::new(lab, cluster, start_from_init(lab, options)?, POLLING);
+    measure_scenarios(incidents, |incident| {
         let value = incident.to_possible_value().expect("no variant is hidden");
         let (name, mut scores) = (value.get_name(), Scores::new());
-        for (round, busy_way) in (1..=rounds).flat_map(|round| Way::BOTH.map(|way| (round, way))) {
-            eprintln!(
-                "  {name}: round {round} of {rounds}, busy {}",
-                busy_way.name()
-            );
-            let measured = testbed.measure(incident, busy_way, directory, &mut scores);
-            if interrupted() {
-                return Ok(rows);
-            }
-            measured.with_context(|| format!("{name}\n{}", testbed.logs()))?;
-        }
-        for ((rate, way), score) in scores {
-            let values = [
-                ("requests", "count", score.requests),
-                ("lost writes", "count", score.lost),
-                ("failed", "count", score.failed),
-                ("stale reads", "s", score.stale_seconds),
-                ("longest request", "ms", score.longest_ms),
-            ];
-            rows.extend(values.map(|(what, unit, value)| {
-                let name = format!("{name}, {rate}/s: {what}");
-                Row::new(NAME, &name, way, unit, &[value as f64])
-            }));
-        }
-    }
-    Ok(rows)
+        play_rounds(name, options.rounds.unwrap_or(1), |_| {
+            Way::BOTH.into_iter().try_for_each(|busy_way| {
+                eprintln!("  {name}: busy {}", busy_way.name());
+                measure(testbed, incident, busy_way, programs, &mut scores)
+            })
+        })?;
+        let rows = scores.into_iter().flat_map(|((rate, way), score)| {
+            let mut table = Table::new(NAME, &format!("{name}, {rate}/s"));
+            let mut add = |what, unit, total| table.add(what, way, unit, &[total as f64]);
+            add("requests", "count", score.requests);
+            add(LOST, "count", score.lost);
+            add("failed", "count", score.failed);
+            add("stale reads", "s", score.stale_seconds);
+            add("longest request", "ms", score.longest_ms);
+            table.rows
+        });
+        Ok(rows.collect())
+    })
 }
 
-/// The lab is last, so that it is dropped last.
-struct Testbed {
-    has_default_settings: bool,
-    clients: Vec<Client>,
-    balancers: Balancers,
-    cluster: Cluster,
-    lab: Lab,
-}
-
-impl Testbed {
-    fn start(options: &Options) -> Result<Self> {
-        let spec = Spec::for_test(NODES.len()).clients(2);
-        let lab = Lab::new(&spec.without_peer_program())?;
-        let cluster = Cluster::start(&lab, false)?;
-        let primary = wait("Patroni", || api::settled_primary(&lab));
-        create_table(&lab, primary.with_context(|| cluster.logs())?)?;
-        Ok(Self {
-            has_default_settings: options.default_settings,
-            clients: Vec::new(),
-            balancers: Balancers::from_init(&lab, !options.without_login)?,
-            cluster,
-            lab,
-        })
-    }
-
-    /// Runs an incident with new pools, so that their connections do not depend on the last one.
-    fn measure(
-        &mut self,
-        incident: Incident,
-        busy_way: Way,
-        directory: &Path,
-        scores: &mut Scores,
-    ) -> Result<()> {
-        let primary = self.settle()?;
-        query(&self.lab, primary, "truncate requests; checkpoint")?;
-        let hits_readers = matches!(
-            incident,
-            Incident::LaggingReplica | Incident::RollingRestart
-        );
-        for service in Service::OF_INIT {
-            for way in Way::BOTH {
-                let is_hit = service.writes != hits_readers;
-                for library in self.libraries(is_hit, way == busy_way) {
-                    let client = Client::start(
-                        &self.lab,
-                        directory,
-                        (library, way),
-                        service,
-                        self.has_default_settings,
-                    );
-                    self.clients.push(client?);
+/// Runs an incident with new pools, so that their connections do not depend on the last one.
+fn measure(
+    testbed: &mut Testbed<'_>,
+    incident: Incident,
+    busy_way: Way,
+    programs: Programs<'_>,
+    scores: &mut Scores,
+) -> Result<()> {
+    let primary = testbed.wait_for_routes(&Service::OF_INIT)?;
+    query(testbed.lab, primary, "truncate requests; checkpoint")?;
+    let hits_readers = matches!(
+        incident,
+        Incident::LaggingReplica | Incident::RollingRestart
+    );
+    for service in Service::OF_INIT {
+        for way in Way::BOTH {
+            let is_hit = service.writes != hits_readers;
+            let libraries: &[Library] = match (programs.has_default_settings, is_hit) {
+                // The defaults differ much, so two libraries would not represent the others.
+                (true, true) => Library::PLAIN,
+                (true, false) => &[],
+                (false, true) if way == busy_way => {
+                    &[Library::QUIET[0], Library::QUIET[1], Library::BUSY]
                 }
-            }
-        }
-        wait_for_recovery(&mut self.clients)?;
-        for client in &mut self.clients {
-            // The first requests have waited for the start of the program.
-            client.tally.longest_ms = 0;
-        }
-        self.cause(incident, primary)?;
-        let primary = self.settle()?;
-        wait_for_recovery(&mut self.clients)?;
-        self.count(primary, scores)
-    }
-
-    /// Returns the pools of one service at one balancer. `is_hit` says that the incident concerns
-    /// this service.
-    fn libraries(&self, is_hit: bool, is_busy: bool) -> Vec<Library> {
-        if self.has_default_settings {
-            // The defaults differ much, so two libraries would not represent the others.
-            return if is_hit {
-                Library::PLAIN.to_vec()
-            } else {
-                Vec::new()
+                (false, _) => &Library::QUIET,
             };
-        }
-        let busy = (is_hit && is_busy).then_some(Library::BUSY);
-        Library::QUIET.into_iter().chain(busy).collect()
-    }
-
-    /// Causes the incident, and repairs the cluster afterwards.
-    fn cause(&mut self, incident: Incident, primary: usize) -> Result<()> {
-        let (lab, cluster, balancers) = (&self.lab, &mut self.cluster, &self.balancers);
-        let replicas = Vec::from_iter(NODES.into_iter().filter(|&id| id != primary));
-        let repair = |cluster: &mut Cluster, fault| {
-            wait("a successor", || {
-                replicas.iter().find(|&&id| api::is_primary(lab, id))
-            })?;
-            pause(REPAIR_DELAY);
-            cluster.repair(lab, fault, primary)
-        };
-        match incident {
-            Incident::PausedSwitchover => {
-                query(lab, primary, "checkpoint")?;
-                balancers.pause_for(lab, primary, &cluster.switchover_command(primary))?;
-                wait("the old primary", || api::settled_primary(lab))?;
-                balancers.end_haproxy_drain(primary)
+            for &library in libraries {
+                let client = programs.start(testbed.lab, library, way, service)?;
+                testbed.clients.push(client);
             }
-            Incident::Switchover => cluster.inject(lab, Fault::Switchover, primary),
-            Incident::Crash => {
-                cluster.inject(lab, Fault::Kill, primary)?;
-                repair(cluster, Fault::Kill)
-            }
-            Incident::PowerLoss => {
-                cluster.inject(lab, Fault::PowerLoss, primary)?;
-                repair(cluster, Fault::PowerLoss)
-            }
-            Incident::DeadPatroni => {
-                cluster.kill_patroni(primary)?;
-                repair(cluster, Fault::Kill)
-            }
-            Incident::LostEtcd => {
-                cluster.signal_etcd(Signal::STOP)?;
-                pause(Duration::from_secs(25));
-                cluster.signal_etcd(Signal::CONT)
-            }
-            Incident::NetworkGap => cut_off_balancers(lab, Duration::from_secs(5)),
-            Incident::LaggingReplica => {
-                stop_replay(lab, primary, replicas[0], Duration::from_secs(40))
-            }
-            Incident::RollingRestart => replicas.iter().try_for_each(|&id| {
-                balancers.drain(id)?;
-                api::restart(lab, id)?;
-                wait("the replica", || api::settled_primary(lab))?;
-                balancers.end_drain(id)?;
-                self.settle().map(drop)
-            }),
         }
     }
+    testbed.wait_for_recovery(RECOVERY_REQUESTS)?;
+    // The first requests have waited for the start of the program.
+    testbed.tallies().for_each(|tally| tally.longest_ms = 0);
+    cause(testbed, incident, primary)?;
+    let primary = testbed.wait_for_routes(&Service::OF_INIT)?;
+    testbed.wait_for_recovery(RECOVERY_REQUESTS)?;
+    count(testbed, primary, scores)
+}
 
-    /// Waits until the cluster and the balancers are stable. Returns the primary.
-    fn settle(&self) -> Result<usize> {
-        wait("a stable cluster", || {
-            api::settled_primary(&self.lab).filter(|&primary| self.balancers.follow(primary))
-        })
+/// Causes the incident, and repairs the cluster afterwards.
+fn cause(testbed: &mut Testbed<'_>, incident: Incident, primary: usize) -> Result<()> {
+    let (lab, cluster, [write, read]) = (testbed.lab, &mut testbed.system, Service::OF_INIT);
+    let replicas = Vec::from_iter(NODES.into_iter().filter(|&id| id != primary));
+    let repair = |cluster: &mut Cluster, fault| {
+        POLLING.wait("a successor", || {
+            replicas.iter().find(|&&id| api::is_primary(lab, id))
+        })?;
+        pause(REPAIR_DELAY);
+        cluster.repair(lab, fault, primary)
+    };
+    match incident {
+        Incident::PausedSwitchover => {
+            query(lab, primary, "checkpoint")?;
+            testbed.switch_over_in_pause(write, primary)?;
+            POLLING.wait("the old primary", || api::settled_primary(lab))?;
+            testbed.set_haproxy_state(write, primary, "ready")
+        }
+        Incident::Switchover => cluster.inject(lab, Fault::Switchover, primary),
+        Incident::Crash => {
+            cluster.inject(lab, Fault::Kill, primary)?;
+            repair(cluster, Fault::Kill)
+        }
+        Incident::PowerLoss => {
+            cluster.inject(lab, Fault::PowerLoss, primary)?;
+            repair(cluster, Fault::PowerLoss)
+        }
+        Incident::DeadPatroni => {
+            cluster.kill_patroni(primary)?;
+            repair(cluster, Fault::Kill)
+        }
+        Incident::LostEtcd => {
+            cluster.signal_etcd(Signal::STOP)?;
+            pause(Duration::from_secs(25));
+            cluster.signal_etcd(Signal::CONT)
+        }
+        Incident::NetworkGap => cut_off_balancers(lab, Duration::from_secs(5)),
+        Incident::LaggingReplica => stop_replay(lab, primary, replicas[0], Duration::from_secs(40)),
+        Incident::RollingRestart => replicas.iter().try_for_each(|&id| {
+            testbed.restart_replica(read, id)?;
+            testbed.wait_for_routes(&Service::OF_INIT).map(drop)
+        }),
     }
+}
 
-    /// Ends the clients, prints their errors, and adds their results.
-    fn count(&mut self, primary: usize, scores: &mut Scores) -> Result<()> {
-        let stored = self.cluster.stored_writes(&self.lab, primary)?;
-        let times = "select (extract(epoch from at) * 1000)::bigint from requests";
-        let times = query(&self.lab, primary, times)?;
-        let times = times.lines().map(str::parse).collect::<Result<_, _>>()?;
-        for client in self.clients.drain(..) {
-            let Client { name, tally, .. } = &client;
-            for (error, count) in &tally.errors {
-                eprintln!("    {name}: {count} x {error}");
-            }
-            if tally.crashes > 0 {
-                eprintln!("    {name}: {} uncaught exceptions", tally.crashes);
-            }
+/// Ends the clients, prints their errors, and adds their results.
+fn count(testbed: &mut Testbed<'_>, primary: usize, scores: &mut Scores) -> Result<()> {
+    let copies = testbed.system.copies(testbed.lab, primary)?;
+    let times = "select (extract(epoch from at) * 1000)::bigint from requests";
+    let times = query(testbed.lab, primary, times)?;
+    let times = times.lines().map(str::parse).collect::<Result<_, _>>()?;
+    for client in testbed.clients.drain(..) {
+        let (name, output) = (&client.name, &client.output);
+        client.print_errors();
+        if output.crashes > 0 {
+            eprintln!("  {name}: {} uncaught exceptions", output.crashes);
+        }
+        let is_busy = client.library == Library::BUSY.name;
+        let rate = if is_busy { 500 } else { 20 };
+        let score = scores.entry((rate, client.way.name())).or_default();
+        for tally in output.tallies.values() {
             if tally.longest_ms >= 1000 {
-                eprintln!("    {name}: a request took {} ms", tally.longest_ms);
+                eprintln!("  {name}: a request took {} ms", tally.longest_ms);
             }
-            let is_busy = client.library.name == Library::BUSY.name;
-            let rate = if is_busy { 500 } else { 20 };
-            let score = scores.entry((rate, client.way.name())).or_default();
-            score.requests += tally.end();
-            score.failed += tally.errors.values().sum::<u64>();
-            score.stale_seconds += stale_seconds(&tally.reads, &times);
+            score.requests += tally.count();
+            score.failed += tally.failed();
             score.longest_ms = score.longest_ms.max(tally.longest_ms);
-            if client.writes {
-                score.lost += client.lost_and_doubled(&stored)[0];
-            }
         }
-        Ok(())
+        score.stale_seconds += stale_seconds(&output.seen, &times);
+        score.lost += client.lost_and_doubled(&copies).map_or(0, |it| it.lost);
     }
-
-    fn logs(&self) -> String {
-        let clients: String = self.clients.iter().map(Client::last_lines).collect();
-        let (servers, lb) = (self.cluster.logs(), self.balancers.lb.last_lines(20));
-        format!("{servers}log of lb:\n{lb}\n{clients}")
-    }
+    Ok(())
 }
 
 /// Keeps a replica 32 MB behind for some time. Patroni would undo `pg_wal_replay_pause`.

@@ -8,6 +8,8 @@
 
 use std::time::Instant;
 
+use anyhow::{Context as _, Result};
+
 use super::decision::TargetChange;
 use super::round::RoundResult;
 
@@ -46,7 +48,7 @@ pub struct Breakdown {
 ///
 /// # Errors
 /// No write was acknowledged, or the balancer has not selected the new leader.
-pub fn break_down(result: &RoundResult) -> Result<Breakdown, String> {
+pub fn break_down(result: &RoundResult) -> Result<Breakdown> {
     let RoundResult {
         way,
         fault_time,
@@ -70,7 +72,7 @@ pub fn break_down(result: &RoundResult) -> Result<Breakdown, String> {
     };
     let new_leader_added = find_decision(&|change| change == TargetChange::Added(*new));
     let new_leader_added =
-        new_leader_added.ok_or_else(|| format!("{} did not select n{new}", way.name()))?;
+        new_leader_added.with_context(|| format!("{} did not select n{new}", way.name()))?;
     let old_leader_removed =
         find_decision(&|change| matches!(change, TargetChange::Removed(node) if node == *old));
     let is_other_node = |node: Option<u64>| node.is_some_and(|id| id != *old as u64);
@@ -81,7 +83,7 @@ pub fn break_down(result: &RoundResult) -> Result<Breakdown, String> {
                 .as_ref()
                 .is_ok_and(|&node| is_other_node(node))
     });
-    let resumed = resumed.ok_or_else(|| format!("no write succeeded through {}", way.name()))?;
+    let resumed = resumed.with_context(|| format!("no write succeeded through {}", way.name()))?;
     let failed = || attempts.iter().filter(|attempt| attempt.outcome.is_err());
     let last_failure = failed().rfind(|attempt| attempt.ended >= *fault_time);
     let refused = || since_fault().filter(|connection| connection.value.is_err());
@@ -131,8 +133,8 @@ mod tests {
     use std::time::Duration;
 
     use super::super::decision::Decision;
-    use super::super::way::Way;
     use super::*;
+    use crate::failover::harness::Way;
     use lb_lab::traffic::Failure;
     use lb_lab::traffic::sampling::Sample;
     use lb_lab::traffic::writes::Attempt;

@@ -1,22 +1,20 @@
 //! Stops a replica with SIGSTOP while clients read through each balancer. The replica's kernel
 //! still accepts connections, but there is no response.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::Testbed;
 use super::breakdown::millis;
-use super::scenario::Scenario;
-use super::way::Way;
+use super::settings::addresses;
+use super::{Bench, SETTLE_TIMEOUT};
+use crate::failover::harness::Way;
+use crate::options::Scenario;
 use lb_lab::http;
 use lb_lab::traffic::Failure;
 use lb_lab::traffic::sampling::{Sample, Sampler};
 use lb_lab::wait::pause;
 
-/// Timeout for the slowest balancer.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Parallel readers for each balancer, because a request may hang.
 const READERS: usize = 3;
 /// Pause between two reads of a reader.
@@ -29,8 +27,6 @@ const SETTLE_TIME: Duration = Duration::from_millis(300);
 /// Results of the readers of one balancer in one round, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct ReadOutage {
-    /// The balancer.
-    pub way: Way,
     /// From the fault to the end of the last failed read. 0 if no read failed.
     pub last_failure: f64,
     /// Duration of the longest read.
@@ -40,41 +36,35 @@ pub struct ReadOutage {
 }
 
 /// Runs a round.
-pub fn run(testbed: &mut Testbed, round: usize) -> Result<Vec<ReadOutage>> {
+pub fn run(bench: &mut Bench<'_>, round: u32) -> Result<Vec<(Way, ReadOutage)>> {
     let scenario = Scenario::StoppedReplica;
-    let leader = testbed.wait_until_settled()?;
-    let replicas: BTreeSet<usize> = testbed.cluster.ids().filter(|&id| id != leader).collect();
-    for compared in &mut testbed.balancers {
-        compared.wait_for_readers(&replicas, SETTLE_TIMEOUT)?;
+    let leader = bench.wait_until_settled()?;
+    let mut replicas = Vec::from_iter(bench.cluster.ids().filter(|&id| id != leader));
+    for compared in &mut bench.balancers {
+        compared.wait_for_readers(&replicas)?;
     }
     // Alternate between the replicas.
-    let stopped = replicas.iter().nth(round % replicas.len());
-    let stopped = *stopped.expect("a cluster of three has replicas");
-    let running_replicas = replicas
-        .iter()
-        .copied()
-        .filter(|&id| id != stopped)
-        .collect();
+    let stopped = replicas.remove(round as usize % replicas.len());
 
-    let client = testbed.lab.client();
-    let readers: Vec<Vec<Sampler<Result<(), Failure>>>> = testbed
+    let client = bench.lab.client();
+    let readers: Vec<Vec<Sampler<Result<(), Failure>>>> = bench
         .balancers
         .iter()
         .map(|compared| {
-            let target = compared.way.read_address();
+            let [_, target] = addresses(compared.way);
             let start = |_| Sampler::start(client, PAUSE, move || read(target));
-            testbed.start_clients(compared.way, || (0..READERS).map(start).collect())
+            bench.start_clients(compared.way, || (0..READERS).map(start).collect())
         })
         .collect();
     pause(SETTLE_TIME);
     let fault_time = Instant::now();
-    scenario.inject(&testbed.lab, &mut testbed.cluster, stopped)?;
-    for compared in &mut testbed.balancers {
-        compared.wait_for_readers(&running_replicas, SETTLE_TIMEOUT)?;
+    scenario.inject(bench.lab, &mut bench.cluster, stopped)?;
+    for compared in &mut bench.balancers {
+        compared.wait_for_readers(&replicas)?;
     }
     pause(TIMEOUT + SETTLE_TIME);
     let mut outages = Vec::new();
-    for (compared, readers) in testbed.balancers.iter().zip(readers) {
+    for (compared, readers) in bench.balancers.iter().zip(readers) {
         let samples: Vec<_> = readers.into_iter().flat_map(Sampler::stop).collect();
         ensure!(
             samples
@@ -83,10 +73,10 @@ pub fn run(testbed: &mut Testbed, round: usize) -> Result<Vec<ReadOutage>> {
             "no read succeeded through {}",
             compared.way.name()
         );
-        outages.push(read_outage(compared.way, fault_time, &samples));
+        outages.push((compared.way, read_outage(fault_time, &samples)));
     }
-    scenario.undo(&testbed.lab, &mut testbed.cluster, stopped)?;
-    testbed.cluster.wait_until_settled(SETTLE_TIMEOUT)?;
+    scenario.undo(bench.lab, &mut bench.cluster, stopped)?;
+    bench.cluster.wait_until_settled(SETTLE_TIMEOUT)?;
     Ok(outages)
 }
 
@@ -99,16 +89,11 @@ fn read(target: std::net::SocketAddrV4) -> Result<(), Failure> {
     }
 }
 
-fn read_outage(
-    way: Way,
-    fault_time: Instant,
-    samples: &[Sample<Result<(), Failure>>],
-) -> ReadOutage {
+fn read_outage(fault_time: Instant, samples: &[Sample<Result<(), Failure>>]) -> ReadOutage {
     let after_fault = || samples.iter().filter(|sample| sample.ended >= fault_time);
     let failed = || after_fault().filter(|sample| sample.value.is_err());
     let largest = |numbers: &mut dyn Iterator<Item = f64>| numbers.fold(0.0, f64::max);
     ReadOutage {
-        way,
         last_failure: largest(&mut failed().map(|sample| millis(fault_time, sample.ended))),
         longest: largest(&mut after_fault().map(|sample| millis(sample.started, sample.ended))),
         failed: failed().count(),
@@ -135,15 +120,14 @@ mod tests {
             sample(120, 340, Err(Failure::Reset)),
             sample(400, 420, Ok(())),
         ];
-        let outage = read_outage(Way::Poll, at(100), &samples);
+        let outage = read_outage(at(100), &samples);
         let expected = ReadOutage {
-            way: Way::Poll,
             last_failure: 250.0,
             longest: 260.0,
             failed: 2,
         };
         assert_eq!(outage, expected);
-        let without_failures = read_outage(Way::Poll, at(400), &samples[4..]);
+        let without_failures = read_outage(at(400), &samples[4..]);
         assert_eq!(
             (without_failures.last_failure, without_failures.failed),
             (0.0, 0)

@@ -5,20 +5,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::Testbed;
 use super::decision::Decision;
 use super::idle::IdleClient;
-use super::scenario::Scenario;
-use super::way::Way;
+use super::settings::addresses;
+use super::{Bench, SETTLE_TIMEOUT};
+use crate::failover::harness::{Polling, Way};
+use crate::options::Scenario;
 use lb_lab::traffic::Failure;
 use lb_lab::traffic::connections::request_node_id;
 use lb_lab::traffic::sampling::{Sample, Sampler};
 use lb_lab::traffic::writes::{Attempt, Plan, WriteStream};
 use lb_lab::wait::pause;
 
-/// Timeout for the slowest balancer. It needs three checks that time out after five seconds, with
-/// three seconds between them, and then two successful checks.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long the clients write before the fault, and after the recovery.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Pause between two new connections.
@@ -48,13 +46,13 @@ pub struct RoundResult {
 }
 
 /// Runs a round and returns the results of each balancer.
-pub fn run(testbed: &mut Testbed, scenario: Scenario, round: usize) -> Result<Vec<RoundResult>> {
-    let old = testbed.wait_until_settled()?;
-    let client = testbed.lab.client().clone();
+pub fn run(bench: &mut Bench<'_>, scenario: Scenario, round: u32) -> Result<Vec<RoundResult>> {
+    let old = bench.wait_until_settled()?;
+    let client = bench.lab.client();
     let mut streams = Vec::new();
     let mut idle = Vec::new();
     let mut connections = Vec::new();
-    for balancer in &testbed.balancers {
+    for balancer in &bench.balancers {
         let plan = Plan {
             prefix: format!("{}-{round}-{}", scenario.slug(), balancer.way.slug()),
             writers: 1,
@@ -63,15 +61,15 @@ pub fn run(testbed: &mut Testbed, scenario: Scenario, round: usize) -> Result<Ve
             duration_max: 2 * SETTLE_TIMEOUT,
             ..Plan::steady("")
         };
-        let (write, name) = (balancer.way.write_address(), balancer.way.name());
+        let ([write, _], name) = (addresses(balancer.way), balancer.way.name());
         let (idle_client, write_stream, connection_sampler) =
-            testbed.start_clients(balancer.way, || {
-                let idle_client = IdleClient::connect(&client, write, old);
+            bench.start_clients(balancer.way, || {
+                let idle_client = IdleClient::connect(client, write, old);
                 let connection_sampler =
-                    Sampler::start(&client, CONNECT_PAUSE, move || request_node_id(write));
+                    Sampler::start(client, CONNECT_PAUSE, move || request_node_id(write));
                 (
                     idle_client,
-                    WriteStream::start(&client, write, &plan),
+                    WriteStream::start(client, write, &plan),
                     connection_sampler,
                 )
             });
@@ -79,23 +77,25 @@ pub fn run(testbed: &mut Testbed, scenario: Scenario, round: usize) -> Result<Ve
         idle.push(idle_client.context(name)?);
         streams.push(write_stream);
     }
-    wait_for_writes(testbed, &streams)?;
+    wait_for_writes(bench, &streams)?;
     pause(SETTLE_TIME);
 
     let fault_time = Instant::now();
-    scenario.inject(&testbed.lab, &mut testbed.cluster, old)?;
-    let elected = testbed.wait_for_election(fault_time, old, SETTLE_TIMEOUT)?;
-    for balancer in &mut testbed.balancers {
-        balancer.wait_for_writer(elected.1, SETTLE_TIMEOUT)?;
+    scenario.inject(bench.lab, &mut bench.cluster, old)?;
+    let elected = Polling::within(SETTLE_TIMEOUT).wait("a new leader", || {
+        bench.node_watcher.find_election(fault_time, old)
+    })?;
+    for balancer in &mut bench.balancers {
+        balancer.wait_for_writer(elected.1)?;
     }
-    wait_for_writes(testbed, &streams)?;
-    scenario.undo(&testbed.lab, &mut testbed.cluster, old)?;
-    testbed.cluster.wait_until_settled(SETTLE_TIMEOUT)?;
+    wait_for_writes(bench, &streams)?;
+    scenario.undo(bench.lab, &mut bench.cluster, old)?;
+    bench.cluster.wait_until_settled(SETTLE_TIMEOUT)?;
     pause(SETTLE_TIME);
 
     let mut results = Vec::new();
     let clients = streams.into_iter().zip(idle).zip(connections);
-    for (balancer, ((stream, idle), connections)) in testbed.balancers.iter_mut().zip(clients) {
+    for (balancer, ((stream, idle), connections)) in bench.balancers.iter_mut().zip(clients) {
         let attempts = stream.stop().attempts;
         balancer.refresh()?;
         results.push(RoundResult {
@@ -112,8 +112,8 @@ pub fn run(testbed: &mut Testbed, scenario: Scenario, round: usize) -> Result<Ve
     Ok(results)
 }
 
-fn wait_for_writes(testbed: &Testbed, streams: &[WriteStream]) -> Result<()> {
-    for (balancer, stream) in testbed.balancers.iter().zip(streams) {
+fn wait_for_writes(bench: &Bench<'_>, streams: &[WriteStream]) -> Result<()> {
+    for (balancer, stream) in bench.balancers.iter().zip(streams) {
         let has_progress = stream.wait_for_more(WRITES_MIN, SETTLE_TIMEOUT);
         ensure!(
             has_progress,

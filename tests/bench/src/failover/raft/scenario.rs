@@ -1,6 +1,5 @@
 //! Injects faults into the cluster and undoes them.
 
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -9,7 +8,8 @@ use lb_lab::cluster::{RaftCluster, api_address};
 use lb_lab::http::Connection;
 use lb_lab::lab::Lab;
 
-pub use crate::options::Scenario;
+use crate::failover::harness::set_link;
+use crate::options::Scenario;
 
 /// Timeout for the response to a leadership transfer.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,15 +53,6 @@ impl Scenario {
             Self::Handover => Ok(()),
         }
     }
-}
-
-fn set_link(lab: &Lab, node: usize, state: &str) -> Result<()> {
-    let mut ip = Command::new("ip");
-    ip.args(["-n", lab.switch().name(), "link", "set"]);
-    ip.args([&format!("n{node}"), state]);
-    let status = ip.status().context("cannot start `ip`")?;
-    ensure!(status.success(), "n{node} {state}: {status}");
-    Ok(())
 }
 
 fn hand_over(lab: &Lab, node: usize) -> Result<()> {

@@ -10,7 +10,7 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 use super::breakdown::millis;
 use super::round::RoundResult;
 use super::timeline::{ACKNOWLEDGED, Area, DrawResult, FAILED};
-use super::way::Way;
+use crate::failover::harness::Way;
 
 const SIZE: (u32, u32) = (860, 160);
 /// The left and the right end of the bands, in pixels.

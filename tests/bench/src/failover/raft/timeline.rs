@@ -11,7 +11,7 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 use super::breakdown::millis;
 use super::decision::TargetChange;
 use super::round::RoundResult;
-use super::way::Way;
+use crate::failover::harness::Way;
 
 /// Width of the figure in pixels.
 const WIDTH: i32 = 1100;
