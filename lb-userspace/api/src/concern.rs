@@ -85,7 +85,6 @@ pub struct Concern {
     /// How to fix it, or its effect.
     pub mend: String,
     /// Its section of the manual, below `/manual/` on the web port: `guides/changes.md#reload`.
-    #[serde(default)]
     pub manual: String,
 }
 

@@ -406,10 +406,8 @@ pub struct PoolStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writes_stop_in_ms: Option<u64>,
     /// True if a switchover loses the writes of open connections, so that a pause with a command drains them.
-    #[serde(default)]
     pub loses_writes_in_switchover: bool,
     /// False if its checks show that the servers are databases.
-    #[serde(default)]
     pub may_speak_http: bool,
     /// The parts of messages that depend on its system.
     pub advice: lb_config::Advice,

@@ -18,7 +18,8 @@ pub fn status(fields: Value) -> Status {
     let pool = json!({
         "leader_changes": 0, "without_leader_ms": 0, "has_roles": false,
         "checks": CheckStats::default(), "has_outdated_file": false, "is_blind": false,
-        "advice": {}, "servers": [server],
+        "loses_writes_in_switchover": false, "may_speak_http": false, "advice": {},
+        "servers": [server],
     });
     let target = json!({ "sessions": BusySessions::default(), "is_harmless": false });
     let status = json!({

@@ -142,7 +142,7 @@ fn prepare(socket: &Path, status: &Status, timeout: Duration) -> Result<Successo
         successors.warnings.extend(before.lost_pauses(status));
         successors.warnings.extend(proxy_warning(status));
     } else {
-        for (service, further_services) in in_requests(status, &paused) {
+        for (service, further_services) in in_requests(&paused) {
             let request = ResumeRequest {
                 service,
                 further_services,
@@ -179,7 +179,7 @@ fn pause_services(
     let services = status.services.iter();
     let running = services.filter(|it| it.resumes_in_ms.is_none() && !it.mode.is_proxy());
     let names: BTreeSet<_> = running.map(|it| it.name.without_address()).collect();
-    for (service, further_services) in in_requests(status, &Vec::from_iter(names)) {
+    for (service, further_services) in in_requests(&Vec::from_iter(names)) {
         let request = PauseRequest {
             service,
             further_services,
@@ -197,17 +197,8 @@ fn pause_services(
 
 /// Splits `names` into the services of a few requests. The agent applies its whole configuration for
 /// each request, so with one for each service, the first pauses could end before the last has begun.
-fn in_requests(
-    status: &Status,
-    names: &[ServiceName],
-) -> impl Iterator<Item = (ServiceName, Vec<ServiceName>)> {
-    // During an upgrade, this command hands over for the previous agent, which may lack the field.
-    let is_same_release = status.version == env!("CARGO_PKG_VERSION");
-    let chunks = names.chunks(if is_same_release {
-        SERVICES_PER_REQUEST
-    } else {
-        1
-    });
+fn in_requests(names: &[ServiceName]) -> impl Iterator<Item = (ServiceName, Vec<ServiceName>)> {
+    let chunks = names.chunks(SERVICES_PER_REQUEST);
     chunks.map(|names| (names[0].clone(), names[1..].to_vec()))
 }
 

@@ -78,7 +78,6 @@ fn a_few_requests_pause_a_thousand_services_and_resume_them_after_a_failure() {
         let (first, further, reply) = match query {
             Query::Status(reply) => {
                 let mut status = with_peer(&[]);
-                status.version = env!("CARGO_PKG_VERSION").into();
                 status.peers[0].connected = requests.is_empty();
                 status.services = vec![status.services[0].clone(); 1001];
                 for (index, service) in status.services.iter_mut().enumerate() {

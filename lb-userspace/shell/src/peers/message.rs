@@ -20,7 +20,7 @@ use super::ways::Host;
 pub(super) const VERSION: u32 = 1;
 
 /// The oldest release that can be the other balancer, as its major and minor version.
-const OLDEST_RELEASE: [u32; 2] = [0, 7];
+const OLDEST_RELEASE: [u32; 2] = [0, 8];
 
 /// Maximum length of a message in bytes.
 const LENGTH_MAX: usize = 1 << 22;
@@ -317,14 +317,14 @@ mod tests {
         let greet = |release| {
             let (mut own, mut peer) = std::os::unix::net::UnixStream::pair().unwrap();
             write_control(&mut peer, &Control::Hello(hello(release))).unwrap();
-            exchange_hello(&mut own, &hello("0.8.0")).map_err(|error| error.to_string())
+            exchange_hello(&mut own, &hello("0.9.0")).map_err(|error| error.to_string())
         };
-        for release in ["0.7.0", "0.8.0-rc.1", "0.10.0", "1.0.0"] {
+        for release in ["0.8.0", "0.9.0-rc.1", "0.10.0", "1.0.0"] {
             assert_eq!(greet(release), Ok(hello(release)));
         }
         assert_eq!(
-            greet("0.6.0").unwrap_err(),
-            "it runs lb 0.6.0, which is too old for lb 0.8.0; upgrade it to 0.7.0 or later"
+            greet("0.7.0").unwrap_err(),
+            "it runs lb 0.7.0, which is too old for lb 0.9.0; upgrade it to 0.8.0 or later"
         );
     }
 
