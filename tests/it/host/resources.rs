@@ -18,7 +18,7 @@ use lb_tests::lab::{Lab, Spec, address};
 use lb_tests::traffic::connections::request_node_id;
 use lb_tests::wait::wait_until;
 use lb_tests::{binaries, privileged};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Mode, OFlags, inotify};
 
 use crate::fixture::WAIT_TIMEOUT;
 
@@ -358,6 +358,8 @@ mod endurance {
             "{valid}\n[pool.large]\ncheck = {{ type = \"tcp\" }}\nserver = [\n{servers}]\n"
         );
         fs::write(&file, invalid).unwrap();
+        let reads = inotify::init(inotify::CreateFlags::NONBLOCK).unwrap();
+        inotify::add_watch(&reads, &file, inotify::WatchFlags::CLOSE_NOWRITE).unwrap();
 
         let reload = thread::scope(|scope| {
             let socket = host.balancer.socket();
@@ -368,6 +370,12 @@ mod endurance {
                     .output()
                     .unwrap()
             });
+            // The agent parses the file as soon as it has closed it.
+            let is_read = || rustix::io::read(&reads, &mut [0; 64]).is_ok();
+            assert!(
+                wait_until(WAIT_TIMEOUT, is_read),
+                "the reload has not begun"
+            );
             host.change_leader(2);
             assert!(
                 !reload.is_finished(),
