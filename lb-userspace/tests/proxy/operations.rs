@@ -212,3 +212,12 @@ fn the_status_says_that_a_dead_agent_serves_no_clients() {
         "{error}"
     );
 }
+
+#[test]
+fn the_log_of_the_start_names_a_build_that_is_not_for_benchmarks() {
+    let (_server, agent) = leader_and_agent();
+    let has_started = |log: &String| log.contains("the data path is up");
+    let log = wait_for("the start", || Some(agent.log()).filter(has_started));
+    let is_named = log.contains("not fully optimized");
+    assert_eq!(is_named, cfg!(debug_assertions), "{log}");
+}

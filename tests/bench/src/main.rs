@@ -1,7 +1,7 @@
 //! `cargo xtask bench` builds and runs this program.
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
@@ -13,6 +13,7 @@ use lb_bench::{
     Effort, Unsupported, cluster, databases, e2e, failover, fleet, large, markdown, micro, plot,
     pps, probes, realistic, replication, report, scale, stalls,
 };
+use lb_lab::binaries;
 use lb_lab::wait::{interrupted, interruption};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
@@ -111,6 +112,10 @@ fn run(cli: &Cli) -> Result<()> {
     } else {
         Effort::Full
     };
+    print_build("this build", &binaries::find("lb")?)?;
+    for build in &cli.options.builds {
+        print_build(&build.name, &build.program)?;
+    }
     for &bench in cli.options.benches() {
         let bench_name = name(bench, &cli.options);
         let machine = describe_machine();
@@ -144,6 +149,16 @@ fn run(cli: &Cli) -> Result<()> {
             bail!("{name}: {max} acknowledged writes through {path}");
         }
     }
+    Ok(())
+}
+
+/// Prints whether `program` is optimized. A copy of `target/release/lb` can be the quick build.
+fn print_build(name: &str, program: &Path) -> Result<()> {
+    let output = Command::new(program).arg("version").output();
+    let output = output.with_context(|| format!("cannot start {}", program.display()))?;
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&text);
+    println!("{name}: {}", text.trim().replace('\n', ", "));
     Ok(())
 }
 

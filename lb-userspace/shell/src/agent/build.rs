@@ -1,7 +1,7 @@
 //! How this program was compiled, and how large a configuration that build serves well.
 
 use lb_config::{Config, Pool};
-use tracing::warn;
+use tracing::{info, warn};
 
 /// With more checks in a second, the quick build needs over a tenth of a core.
 const QUICK_CHECKS_MAX: f64 = 400.0;
@@ -41,6 +41,14 @@ impl Build {
             Self::Test => "test build: a failed assertion ends the agent; to serve clients, run \
                            `cargo xtask build`"
                 .to_owned(),
+        }
+    }
+
+    /// Logs that this build is not for measurements; no-op for the optimized build. The path of the
+    /// program does not show it, because `cargo xtask run` copies the quick build to `target/release`.
+    pub(super) fn log_if_slower(self) {
+        if self != Self::Optimized {
+            info!("this build is not fully optimized; for a benchmark, run `cargo xtask build`");
         }
     }
 

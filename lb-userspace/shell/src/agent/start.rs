@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use tracing::{error, warn};
 
 use crate::agent::abandoned::AbandonedPaths;
+use crate::agent::build::Build;
 use crate::agent::config_reader::ConfigReader;
 use crate::agent::data_paths::{DataPaths, Surroundings};
 use crate::agent::options::{RunOptions, ValidFile};
@@ -252,6 +253,7 @@ async fn activate(
         let abandoned = AbandonedPaths::watch(&options.bpffs, &config, host_events.clone());
         main_loop.paths.abandoned = abandoned.await;
     }
+    Build::CURRENT.log_if_slower();
     main_loop.paths.log_start();
     reports::log_listeners(&config);
     for concern in main_loop.paths.tls.report().concerns {
