@@ -208,6 +208,7 @@ fn servers_that_verify_clients_need_a_certificate_that_is_not_that_of_the_checks
     let http = &Config::parse(&file).expect(&report).services["http"];
     let own = http.server_tls.as_ref().unwrap().tls.certificate.as_ref();
     assert_eq!(own.unwrap().path, site.agent.path("relay.both"));
+    assert!(!file.contains("verify = true"), "{file}");
     assert!(http.tls.as_ref().unwrap().client_ca_file.is_some());
     assert!(report.contains("--cert CLIENT.pem"), "{report}");
 

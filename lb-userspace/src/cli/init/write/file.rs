@@ -6,11 +6,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use lb_config::text::printable;
-use lb_config::toml_text::Writer;
+use lb_config::toml_text::{Writer, to_table};
 use lb_config::{
-    Delivery, FileKeys, Hook, Mode, PeerKeys, PortTls, Route, ServerTls, ServiceKeys, Tls, Vips,
+    Delivery, FileKeys, Hook, Mode, PeerKeys, PortTls, Route, ServiceKeys, TlsKeys, Vips,
 };
-use toml::toml;
+use toml::{Value, toml};
 
 use crate::cli::init::ask::Reach;
 use crate::cli::init::keys::{check_keys, login_keys};
@@ -188,11 +188,13 @@ fn write_services(file: &mut Writer, plan: &Plan) {
             reads: (plan.pool.spreads_http_reads()).then_some(Route::ReplicasFirst),
             fresh_reads: is_fresh.then_some(true),
             tls: port_tls(&plan.pool.access).map(Arc::new),
-            server_tls: (plan.pool.has_server_tls).then(|| Arc::new(server_tls(&plan.pool.access))),
             ..ServiceKeys::default()
         };
         let route = if is_fresh { Route::Leader } else { write_route };
         write_service("http", port, route, &describe_http(plan), (keys, ""));
+        if plan.pool.has_server_tls {
+            file.key(&["server_tls"], server_tls(&plan.pool.access));
+        }
         if plan.pool.offers.read_paths {
             file.offer(&[], &toml! { read_paths = ["/pkg.Service/Get"] });
         }
@@ -208,15 +210,16 @@ fn port_tls(access: &AccessOptions) -> Option<PortTls> {
     })
 }
 
-/// Returns the keys of `server_tls`, without those that it inherits from the checks.
-fn server_tls(access: &AccessOptions) -> ServerTls {
-    ServerTls {
-        tls: Tls {
-            certificate: access.http_server_certificate.as_deref().map(Into::into),
-            ..Tls::default()
-        },
-        ..ServerTls::default()
-    }
+/// Returns the value of `server_tls`, without defaults and the keys that it inherits from the checks.
+fn server_tls(access: &AccessOptions) -> Value {
+    let Some(certificate) = access.http_server_certificate.as_deref() else {
+        return true.into();
+    };
+    let keys = TlsKeys {
+        certificate: Some(certificate.into()),
+        ..TlsKeys::default()
+    };
+    to_table(&keys).into()
 }
 
 /// Returns the comment above the service of `--http`.
