@@ -52,7 +52,8 @@ fn no_cause_delays_or_hastens_another() {
         Cause::Drained(start + 600 * SECOND),
         Cause::Paused(start + 40 * SECOND),
     ];
-    all.extend(manual::LINES.iter().flat_map(|(causes, _)| *causes));
+    all.extend(manual::ROWS.iter().flat_map(|(causes, _)| *causes));
+    all.extend(manual::EXCEPTIONS.iter().map(|(cause, _)| *cause));
     for on_change in [ConnectionAction::MoveIdle, ConnectionAction::Move] {
         let service = Service {
             on_change,
