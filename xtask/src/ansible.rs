@@ -7,7 +7,7 @@ use crate::workspace::Workspace;
 use crate::{clean_debian, python};
 
 /// The PyPI package of the linter, which depends on Ansible.
-const LINTER: &str = "ansible-lint==26.11.0";
+const LINTER: &str = "ansible-lint==27.1.0";
 /// What Ansible needs on a host, and what the roles install.
 const PACKAGES: [&str; 8] = [
     "python3",

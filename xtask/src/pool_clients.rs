@@ -27,7 +27,7 @@ const DEBIAN_PACKAGES: [&str; 10] = [
 /// Programs that often come from elsewhere, each with its Debian package.
 const PROGRAMS: [(&str, &str); 2] = [("javac", "default-jdk-headless"), ("npm", "npm")];
 const PYTHON_PACKAGES: [&str; 4] = [
-    "SQLAlchemy==2.1.10",
+    "SQLAlchemy==2.1.11",
     "psycopg[binary]==3.3.11",
     "psycopg-pool==3.3.4",
     "redis==8.2.1",
