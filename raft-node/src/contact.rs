@@ -1,19 +1,21 @@
-//! Records when a leader last heard from a quorum, and when a replica last heard from its leader.
+//! Measures the time since a leader heard from a quorum, and since a replica heard from its leader.
 //!
 //! This module stores monotonic timestamps, not ages, which would be too low after a process was
 //! suspended and resumed. A leader takes the timestamp before a message is sent, so the computed age
 //! is never too low.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use openraft::Membership;
+use openraft::{Instant as _, Membership};
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
-use crate::cluster::{Member, NodeId, Vote};
+use crate::cluster::{Member, NodeId, RaftMetrics, Vote};
 
 /// For a leader: when each other node last acknowledged it.
+///
+/// openraft's `last_quorum_acked` only counts an acknowledgement after the leader's own fsync, so a
+/// slow disk would cost the leader its role twice as early (ADR 0021).
 #[derive(Debug, Default)]
 pub struct QuorumAcks {
     acks: Mutex<Acks>,
@@ -83,56 +85,15 @@ impl QuorumAcks {
     }
 }
 
-/// The last message that a replica received from a leader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LeaderMessage {
-    /// The vote of the leader that sent it.
-    pub vote: Vote,
-    /// When this node accepted it.
-    pub received_at: Instant,
-    /// The leader's commit index.
-    pub commit_index: u64,
-}
-
-/// For a replica: the last AppendEntries message or snapshot that it accepted.
-#[derive(Debug, Default)]
-pub struct LeaderContact {
-    last: watch::Sender<Option<LeaderMessage>>,
-}
-
-impl LeaderContact {
-    /// Records an accepted message, unless its vote is older than the vote of the last recorded
-    /// message.
-    pub fn record(&self, message: LeaderMessage) {
-        self.last.send_if_modified(|last| {
-            let is_newer = last.is_none_or(|last| message.vote >= last.vote);
-            if is_newer {
-                *last = Some(message);
-            }
-            is_newer
-        });
-    }
-
-    /// Returns the last message if it is from the leader that was elected with `vote`.
-    pub fn latest_from(&self, vote: Vote) -> Option<LeaderMessage> {
-        self.latest().filter(|last| last.vote == vote)
-    }
-
-    /// Returns the last message from any leader.
-    pub fn latest(&self) -> Option<LeaderMessage> {
-        *self.last.borrow()
-    }
-
-    /// Subscribes to new messages.
-    pub fn subscribe(&self) -> watch::Receiver<Option<LeaderMessage>> {
-        self.last.subscribe()
-    }
+/// Returns the time since this replica accepted a message from the leader of its current term;
+/// `None` if there was no such message.
+pub fn contact_age(metrics: &RaftMetrics) -> Option<Duration> {
+    metrics.last_leader_contact.map(|at| at.elapsed())
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::time::Duration;
 
     use super::*;
 
@@ -223,20 +184,5 @@ mod tests {
             quorum_acks.quorum_acked_at(vote(3), OWN_ID, &membership(&[&[1, 2, 3]]), now),
             Some(now)
         );
-    }
-
-    #[test]
-    fn a_message_from_a_deposed_leader_is_ignored() {
-        let contact = LeaderContact::default();
-        let now = Instant::now();
-        let message = |term| LeaderMessage {
-            vote: vote(term),
-            received_at: now,
-            commit_index: term,
-        };
-        contact.record(message(5));
-        contact.record(message(4));
-        assert_eq!(contact.latest_from(vote(4)), None);
-        assert_eq!(contact.latest_from(vote(5)), Some(message(5)));
     }
 }

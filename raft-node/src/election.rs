@@ -23,6 +23,7 @@ use openraft::{Membership, ServerState};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{KvCluster, LogId, Member, NodeId, Vote};
+use crate::contact::contact_age;
 use crate::network::ask_all;
 use crate::node::Node;
 use crate::role::Phase;
@@ -144,13 +145,13 @@ fn next_turn(node: &Node) -> Option<ElectionTurn> {
     if metrics.state != ServerState::Follower {
         return None;
     }
-    let last_message = node.leader_contact.latest_from(metrics.vote)?;
+    let contact_age = contact_age(&metrics)?;
     let heartbeat = node.settings.heartbeat();
     let membership = metrics.membership_config.membership();
     let own_turn = turn_number(membership, metrics.vote.leader_id.voted_for, node.id())?;
-    let lease_end = last_message.received_at + node.settings.leader_lease();
+    let lease_end = Instant::now() + node.settings.leader_lease() - contact_age;
     Some(ElectionTurn {
-        previous_vote: last_message.vote,
+        previous_vote: metrics.vote,
         due: lease_end + heartbeat / 2 + heartbeat * own_turn,
     })
 }
@@ -172,14 +173,11 @@ fn turn_number(
 pub fn has_leader(node: &Node) -> bool {
     let metrics = node.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let last_confirmation = match metrics.state {
-        ServerState::Leader => node.quorum_acked_at(&metrics),
-        _ => node
-            .leader_contact
-            .latest_from(metrics.vote)
-            .map(|message| message.received_at),
+    let age = match metrics.state {
+        ServerState::Leader => node.quorum_acked_at(&metrics).map(|at| at.elapsed()),
+        _ => contact_age(&metrics),
     };
-    last_confirmation.is_some_and(|at| at.elapsed() <= node.settings.leader_lease())
+    age.is_some_and(|age| age <= node.settings.leader_lease())
 }
 
 /// Answers the pre-vote request of another node: true if this node has no leader and no newer log.

@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, RwLock, RwLockWriteGuard, watch};
 use crate::cluster::{NodeId, Raft, RaftMetrics};
 use crate::config::Settings;
 use crate::config::raw::Consistency;
-use crate::contact::LeaderContact;
+use crate::contact::contact_age;
 use crate::http_client::HttpClient;
 use crate::kv::Command;
 use crate::metrics::Metrics;
@@ -33,8 +33,6 @@ pub struct Node {
     pub state_machine: StateMachine,
     /// The log.
     pub log: LogStore,
-    /// The last message from the leader.
-    pub leader_contact: LeaderContact,
     /// The metrics.
     pub metrics: Metrics,
     /// Client for messages to the other nodes.
@@ -126,7 +124,6 @@ impl Node {
             raft,
             state_machine,
             log,
-            leader_contact: LeaderContact::default(),
             metrics: Metrics::default(),
             peers,
             membership_changes: Mutex::default(),
@@ -227,10 +224,9 @@ impl Node {
         };
         let membership = metrics.membership_config.membership();
         let leader_member = leader.and_then(|id| membership.get_node(&id));
-        let commit_index = self
-            .leader_contact
-            .latest()
-            .map_or(0, |message| message.commit_index);
+        // A snapshot that arrives before the first heartbeat only raises `local_committed`.
+        let committed = metrics.cluster_committed.max(metrics.local_committed);
+        let commit_index = committed.map_or(0, |id| id.index);
         let lag = match observation.state {
             ServerState::Leader => 0,
             _ => commit_index.saturating_sub(observation.applied.index),
@@ -277,7 +273,6 @@ impl Node {
     }
 
     fn observe(&self, metrics: &RaftMetrics) -> (Observation, RoleDecision) {
-        let last_message = self.leader_contact.latest_from(metrics.vote);
         let observation = Observation {
             phase: *self.phase.borrow(),
             removed: self.is_removed(),
@@ -290,7 +285,7 @@ impl Node {
             // openraft's metrics can be behind an acknowledged write.
             applied: *self.state_machine.watch_position().borrow(),
             quorum_age: self.quorum_acked_at(metrics).map(|at| at.elapsed()),
-            contact_age: last_message.map(|last_message| last_message.received_at.elapsed()),
+            contact_age: contact_age(metrics),
         };
         let decision = role::decide(&observation, &self.settings.role_timeouts());
         (observation, decision)

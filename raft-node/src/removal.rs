@@ -11,6 +11,7 @@ use openraft::async_runtime::WatchReceiver;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::NodeId;
+use crate::contact::contact_age;
 use crate::network::ask_all;
 use crate::node::Node;
 
@@ -49,12 +50,10 @@ pub fn answer_membership(node: &Node, requester: NodeId) -> MembershipAnswer {
 }
 
 fn has_leader_contact(node: &Node) -> bool {
-    let is_leader = node.raft.metrics().borrow_watched().state == ServerState::Leader;
-    let last_message = node.leader_contact.latest();
-    is_leader
-        || last_message.is_some_and(|last_message| {
-            last_message.received_at.elapsed() < node.settings.role_timeouts().contact_age_max
-        })
+    let metrics = node.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let age_max = node.settings.role_timeouts().contact_age_max;
+    metrics.state == ServerState::Leader || contact_age(&metrics).is_some_and(|age| age < age_max)
 }
 
 async fn was_removed(node: &Node) -> bool {

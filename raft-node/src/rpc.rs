@@ -1,7 +1,6 @@
 //! The Raft port: receives the messages that other nodes send with [`crate::network`].
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Path, Request, State};
@@ -15,8 +14,7 @@ use openraft::raft::{AppendEntriesRequest, AppendError, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cluster::{KvCluster, NodeId, Snapshot, Vote};
-use crate::contact::LeaderMessage;
+use crate::cluster::{KvCluster, NodeId, Snapshot};
 use crate::election::{self, PreVote};
 use crate::network::{AppendAnswer, SnapshotHeader};
 use crate::node::Node;
@@ -70,15 +68,12 @@ async fn check_target(
 async fn append(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
     let message: AppendEntriesRequest<KvCluster> =
         postcard::from_bytes(&body).map_err(malformed)?;
-    let vote = message.vote;
-    let commit_index = message.leader_commit.map_or(0, |id| id.index);
     let result = node.raft.append_entries(message).await;
     let answer = match result.map_err(unavailable)? {
         Ok(_) => AppendAnswer::Success,
         Err(AppendError::Conflict { .. }) => AppendAnswer::Conflict,
         Err(AppendError::HigherVote(higher)) => return encode(&AppendAnswer::HigherVote(higher)),
     };
-    record_leader_message(&node, vote, commit_index);
     // The leader relies on this: acknowledged entries must be on this node's disk.
     let log_position = node.log.queue_position();
     let durable = node.log.wait_durable(log_position).await;
@@ -94,7 +89,6 @@ async fn vote(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
 
 async fn snapshot(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
     let (header, data): (SnapshotHeader, _) = split_header(&body).map_err(malformed)?;
-    let commit_index = header.meta.last_log_id.map_or(0, |id| id.index);
     let snapshot = Snapshot {
         meta: header.meta,
         snapshot: data,
@@ -104,9 +98,6 @@ async fn snapshot(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
         .install_full_snapshot(header.vote, snapshot)
         .await
         .map_err(unavailable)?;
-    if answer.vote == header.vote {
-        record_leader_message(&node, header.vote, commit_index);
-    }
     encode(&answer)
 }
 
@@ -146,14 +137,6 @@ async fn formed(State(node): State<Arc<Node>>) -> Reply {
 async fn belongs(State(node): State<Arc<Node>>, body: Bytes) -> Reply {
     let requester: NodeId = decode(&body)?;
     encode(&removal::answer_membership(&node, requester))
-}
-
-fn record_leader_message(node: &Node, vote: Vote, commit_index: u64) {
-    node.leader_contact.record(LeaderMessage {
-        vote,
-        received_at: Instant::now(),
-        commit_index,
-    });
 }
 
 fn decode<T: DeserializeOwned>(body: &Bytes) -> Result<T, ErrorAnswer> {

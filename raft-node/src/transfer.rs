@@ -108,15 +108,14 @@ pub async fn run(node: &Node, requested: Option<NodeId>) -> Result<NodeId, Trans
     if !election_started.unwrap_or(false) {
         return Err(not_elected().into());
     }
-    let mut leader_messages = node.leader_contact.subscribe();
+    let mut metrics = node.raft.metrics();
     let new_leader = async {
         while node
             .report()
             .leader
             .is_none_or(|leader| leader == node.id())
         {
-            // Fails only if the sender is dropped, and the node owns the sender.
-            let _ = leader_messages.changed().await;
+            metrics.changed().await.ok()?;
         }
         node.report().leader
     };

@@ -6,6 +6,7 @@ mod cluster;
 mod crash;
 mod formation;
 mod membership;
+mod messages;
 mod position;
 mod role;
 mod shutdown;
