@@ -30,8 +30,8 @@ use crate::store::{LogStore, encode_header};
 
 type RpcError = RPCError<KvCluster>;
 
-/// The answer to an AppendEntries message. It has the JSON form of openraft 0.9's answer, so that a
-/// cluster can be upgraded node by node.
+/// The answer to an AppendEntries message. openraft's [`AppendError`] cannot be serialized, so each
+/// transport defines its own form.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum AppendAnswer {
     /// The receiver has all entries of the message.
