@@ -485,3 +485,17 @@ fn an_http_check_has_the_protocol_of_its_server_unless_it_names_another() {
         assert_eq!(warnings.contains("type = \"grpc\""), is_reported, "{text}");
     }
 }
+
+#[test]
+fn the_comments_on_ignored_lines_hold_for_this_mode() {
+    let imported = convert(&format!(
+        "listen web\n mode http\n bind *:80\n option forwardfor\n option http-server-close
+        timeout http-request 10s\n {SERVERS}"
+    ));
+    assert_eq!(imported.service.mode, Mode::Http);
+    for directive in ["option http-server-close:", "timeout http-request 10s:"] {
+        let mut lines = imported.text.lines();
+        let comment = lines.find(|line| line.contains(directive)).unwrap();
+        assert!(comment.contains("the mode `http`"), "{comment}");
+    }
+}
