@@ -322,7 +322,11 @@ impl Agent {
             if pool.sentinel().is_some() && pool.is_leader(index) {
                 status.term = member.verdict.term;
             }
-            status.lagging = pool.is_lagging(member) && member.role() != crate::event::Role::Leader
+            // Without a login, the lag is unknown although the replication may work.
+            let cannot_ask = status.rejects_login && member.lag.is_none();
+            status.lagging = pool.is_lagging(member)
+                && member.role() != crate::event::Role::Leader
+                && !cannot_ask
                 || member.verdict.has_other_data();
             if pool.fails_with_lag(member) {
                 (status.role, status.lagging) = (Role::Replica, true);

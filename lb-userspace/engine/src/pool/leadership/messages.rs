@@ -509,7 +509,9 @@ impl Pool {
                  and that the user of the checks has `&__sentinel__:hello +subscribe`; without Sentinels, set \
                  role = {{ sentinel = false }}"
             )),
-            _ => are_expected.then(|| {
+            // Their messages come through the servers, and no server passes its check.
+            Some([]) => None,
+            None => are_expected.then(|| {
                 format!("no Sentinel is heard, so the servers' own claims decide; start them; only if they are gone for good: lb forget {}", self.name)
             }),
         }

@@ -166,6 +166,24 @@ fn a_leader_that_restarts_with_a_rejected_login_has_the_writes_until_a_server_co
 }
 
 #[test]
+fn a_replica_that_rejects_the_login_is_not_said_to_lag() {
+    let mut config = write_and_read();
+    for pool in config.pools.values_mut() {
+        pool.role.as_mut().unwrap().max_lag = Some(10);
+    }
+    let mut test = TestAgent::with_leader(config);
+    let lags = |test: &TestAgent| test.agent.status(test.now).pools[0].servers[1].lagging;
+    assert!(lags(&test), "its answer has no lag");
+    test.reject(2, Outcome::LoginRejected);
+    assert!(!lags(&test));
+    test.answer(2, Replica(Some(5)), |report| {
+        report.role.as_mut().unwrap().lag = Some(11)
+    });
+    test.reject(2, Outcome::LoginRejected);
+    assert!(lags(&test), "its last known lag is too large");
+}
+
+#[test]
 fn a_rejected_login_gives_no_writes_to_a_former_leader() {
     let mut test = with_primary(Some(5));
     test.fail(1, Refused);

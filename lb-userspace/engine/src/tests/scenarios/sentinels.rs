@@ -282,6 +282,23 @@ fn silent_sentinels_leave_the_decision_to_the_servers() {
     );
 }
 
+/// The Sentinels still run, and `lb forget` would remove the protection against a former primary.
+#[test]
+fn a_rejected_login_is_not_blamed_on_the_sentinels() {
+    let mut test_agent = agent_with_named_leader();
+    for _ in 0..10 {
+        for number in 1..=3 {
+            test_agent.reject(number, crate::Outcome::LoginRejected);
+            test_agent.handle(disconnected_event(number));
+        }
+        test_agent.wait(Duration::from_secs(1));
+    }
+    assert_eq!(test_agent.writer(), Some(1));
+    let concerns = test_agent.concerns();
+    assert!(concerns.contains("lb cannot check"), "{concerns}");
+    assert!(!concerns.contains("Sentinel"), "{concerns}");
+}
+
 /// The Sentinels may know a server by another address, for example because of NAT between them and
 /// `lb`.
 #[test]
