@@ -18,7 +18,9 @@ use rustls::{
 };
 
 use crate::explain::explain_client_error;
-use crate::provider::{crypto_provider, prefers_large_curve, provider_without_large_curves};
+use crate::provider::{
+    crypto_provider, offered_protocols, prefers_large_curve, provider_without_large_curves,
+};
 use crate::report::{Counters, REQUESTS_MANUAL};
 use crate::rules::{ClientCaFile, PairFiles};
 use crate::service::is_same;
@@ -125,7 +127,7 @@ impl Port {
                 Some((_, verifier)) => builder.with_client_cert_verifier(verifier.clone()),
             };
             let mut config = builder.with_cert_resolver(self.pair.clone());
-            config.alpn_protocols = Vec::from_iter(self.alpn.iter().map(|it| it.word().into()));
+            config.alpn_protocols = offered_protocols(&self.alpn);
             config.ignore_client_order = true;
             // The client stores its session, so a flood of handshakes takes no memory here. Each resumption
             // gives it the next ticket, so one is enough.

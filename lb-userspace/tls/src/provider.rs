@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
+use lb_config::Alpn;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
 use rustls::server::Acceptor;
@@ -63,6 +64,14 @@ pub(crate) fn prefers_large_curve(mut hello: &[u8]) -> bool {
 
 const fn is_large_curve(group: NamedGroup) -> bool {
     matches!(group, NamedGroup::secp384r1 | NamedGroup::secp521r1)
+}
+
+/// Returns the names for ALPN of a port with these `versions`, in the order of preference.
+pub(crate) fn offered_protocols(versions: &[Alpn]) -> Vec<Vec<u8>> {
+    let names = versions.iter().map(|version| version.word());
+    // `curl --http1.0` offers no other name, and rustls rejects a client without a common one.
+    let older = versions.contains(&Alpn::Http1).then_some("http/1.0");
+    names.chain(older).map(Vec::from).collect()
 }
 
 /// Returns the settings of a client, with its own certificate if it has one.

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use lb_config::Certificate;
+use lb_config::{Alpn, Certificate};
 use rustls::ServerConfig;
 
-use crate::provider::crypto_provider;
+use crate::provider::{crypto_provider, offered_protocols};
 use crate::rules::{PairFiles, Usage};
 use crate::{FileError, Renewed, Report, Source as _};
 
@@ -44,7 +44,7 @@ impl WebCertificate {
             .map_err(|error| FileError::new(files.chain.offset, error.to_string()))?
             .with_no_client_auth()
             .with_cert_resolver(pair.clone());
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        config.alpn_protocols = offered_protocols(&[Alpn::Http1]);
         Ok(Self {
             pair,
             config: Arc::new(config),

@@ -26,6 +26,15 @@ fn is_resumed(client: &ClientConfig, port: &Port) -> bool {
 }
 
 #[test]
+fn a_client_that_only_offers_http_1_0_is_served() {
+    let site = create_site(None);
+    let mut client = site.client(None);
+    client.alpn_protocols = vec![b"http/1.0".to_vec()];
+    let [_, server] = connect(&client, &port(&site.start())).unwrap();
+    assert_eq!(server.alpn_protocol(), Some(&b"http/1.0"[..]));
+}
+
+#[test]
 fn the_port_selects_the_version_of_http_and_a_cheap_key_exchange() {
     let site = create_site(None);
     let (port, mut client) = (port(&site.start()), site.client(None));
