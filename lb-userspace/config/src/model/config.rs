@@ -88,9 +88,9 @@ impl Config {
     /// Returns true if the agent must select the network interfaces. A cgroup without an interface
     /// means that all clients are on this host, unless a service listens on all addresses.
     pub fn needs_default_interfaces(&self) -> bool {
-        let mut services = self.services.values();
-        let has_wildcard = services.any(|service| service.vip().is_none());
-        self.interfaces.is_empty() && (self.cgroup.cgroup().is_none() || has_wildcard)
+        // This is asked for each service, so the search comes last.
+        let has_wildcard = || self.services.values().any(|it| it.vip().is_none());
+        self.interfaces.is_empty() && (self.cgroup.cgroup().is_none() || has_wildcard())
     }
 
     /// Returns true if the hook `none` changes nothing on a host with these addresses and without an
