@@ -6,8 +6,8 @@ use crate::tables::flow::FlowKey;
 /// firewall some work, and may be evicted.
 pub const JUDGED_SYNS_CAPACITY: u32 = 1 << 14;
 
-/// Size of the ring buffer CLOSED, in bytes. It holds 10 ms of half a million connections a second.
-pub const CLOSED_BYTES: u32 = 1 << 18;
+/// Size of the ring buffer CLOSED, in bytes. It holds 50 ms of 400,000 connections a second.
+pub const CLOSED_BYTES: u32 = 1 << 20;
 
 /// The key in NIC_DETOURS for all NICs without an entry of their own. It is the largest, so it is
 /// written last.

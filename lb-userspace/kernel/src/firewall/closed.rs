@@ -22,13 +22,10 @@ use tracing::warn;
 use crate::tables::canonical_socket_address;
 
 /// Pause after each batch. A wakeup takes as much CPU time as dozens of removals.
-const PAUSE: Duration = Duration::from_millis(10);
+const PAUSE: Duration = Duration::from_millis(50);
 
 /// The same if the firewall counts connections: a client at its limit may close one, and open the next.
 const URGENT_PAUSE: Duration = Duration::from_millis(1);
-
-/// The same on a host that tracks no connections.
-const IDLE_PAUSE: Duration = Duration::from_millis(100);
 
 /// The thread ends when this value is dropped.
 #[derive(Debug)]
@@ -99,7 +96,7 @@ fn run(
                 false => PAUSE,
             });
         } else {
-            thread::sleep(IDLE_PAUSE);
+            thread::sleep(PAUSE);
         }
     }
 }
