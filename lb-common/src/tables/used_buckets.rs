@@ -4,7 +4,7 @@
 //! kernel program has marked since. The result does not depend on these marks: if the table counts
 //! more entries than were found, all buckets are read.
 
-use crate::tables::flow_buckets::{GroupBits, RUN_LENGTH, group_of};
+use crate::tables::flow_buckets::{GROUPS, GroupBits, RUN_LENGTH, group_of};
 
 /// If more than one bucket in this many is in use, reading all buckets in order is as fast.
 const SPARSE: u32 = 8;
@@ -26,15 +26,17 @@ pub trait Occupancy {
 pub struct UsedBuckets(Vec<u32>);
 
 impl UsedBuckets {
-    /// Returns the indexes of the buckets that are in use, or `None` if there are too many. An entry
-    /// that is inserted or removed at the same time may be missing.
+    /// Returns the indexes of the buckets that are in use, or `None` if the caller had better read all
+    /// buckets. An entry that is inserted or removed at the same time may be missing.
     pub fn refresh(&mut self, table: &dyn Occupancy) -> Option<&[u32]> {
         let (buckets, entries) = (table.buckets(), table.entries());
-        if entries > buckets / SPARSE {
+        let grown = table.take_grown_groups();
+        // With new entries in most groups, most buckets would be read here, and the used ones again.
+        let grown_count: u32 = grown.iter().map(|word| word.count_ones()).sum();
+        if entries > buckets / SPARSE || grown_count > GROUPS / 2 {
             self.0 = Vec::new();
             return None;
         }
-        let grown = table.take_grown_groups();
         let has_grown = |index| {
             let group = group_of(index);
             grown[(group / u32::BITS) as usize] >> (group % u32::BITS) & 1 != 0
@@ -112,7 +114,8 @@ mod tests {
         let (mut table, mut buckets) = (Table::default(), UsedBuckets::default());
         assert_eq!(table.reads_of_refresh(&mut buckets), 0);
         (0..2000).for_each(|number| table.insert(number * 211));
-        table.reads_of_refresh(&mut buckets);
+        assert_eq!(buckets.refresh(&table), None, "most groups have grown");
+        assert_eq!(table.reads_of_refresh(&mut buckets), BUCKETS);
         assert_eq!(table.reads_of_refresh(&mut buckets), 2000);
         table.insert(7);
         table.insert(BUCKETS - 1);
