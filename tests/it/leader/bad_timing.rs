@@ -65,7 +65,7 @@ fn a_stopped_agent_follows_a_leader_change_when_it_continues(path: DataPath) {
 }
 
 fn if_only_the_balancer_cannot_reach_the_leader_there_is_no_target_for_writes(path: DataPath) {
-    let mut trial = Trial::start(path);
+    let mut trial = Trial::start_without_elections(path);
     let leader = trial.wait_until_settled();
     let deployment = &mut trial.deployment;
     let node = deployment.lab.node(leader).clone();

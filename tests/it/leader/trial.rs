@@ -41,7 +41,16 @@ struct Outage {
 impl Trial {
     /// Starts everything, including the clients. The client that writes is behind the NAT.
     pub fn start(path: DataPath) -> Self {
-        let deployment = Deployment::start_on(path, &Spec::for_test(3).data_in_memory()).unwrap();
+        Self::start_in(path, &Spec::for_test(3).data_in_memory())
+    }
+
+    /// Like [`Self::start`], for a test that any election would fail.
+    pub fn start_without_elections(path: DataPath) -> Self {
+        Self::start_in(path, &Spec::for_test(3).without_elections())
+    }
+
+    fn start_in(path: DataPath, spec: &Spec) -> Self {
+        let deployment = Deployment::start_on(path, spec).unwrap();
         let client = deployment.lab.client();
         let plan = Plan {
             pause: Duration::from_millis(50),
