@@ -338,6 +338,26 @@ fn a_stalled_stream_takes_little_memory_and_blocks_no_other() {
 }
 
 #[test]
+fn an_answer_stays_whole_if_its_server_then_stops_the_upload() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    run(async {
+        let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
+        // The larger answer exceeds the client's window, so a part of it is in `lb` at the reset.
+        for answer in [vec![1; 10], vec![2; 200_000]] {
+            let (response, mut to_server) = client.open(WRITE, &[]);
+            let mut call = nodes.next().await;
+            fill(&mut to_server).await;
+            call.begin().send_data(answer.clone().into(), true).unwrap();
+            // h2 then resets the stream with NO_ERROR, as Go does (RFC 9113, 8.1).
+            drop(call);
+            assert_eq!(outcome(response).await.1, answer);
+            let reset = poll_fn(|context| to_server.poll_reset(context)).await;
+            assert_eq!(reset.unwrap(), Reason::NO_ERROR);
+        }
+    });
+}
+
+#[test]
 fn stalled_streams_of_small_messages_do_not_end_their_connection() {
     /// Of two streams, h2 would not hold so many.
     const COUNT: usize = 40_000;
