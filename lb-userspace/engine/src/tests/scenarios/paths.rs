@@ -369,6 +369,27 @@ fn a_firewall_that_is_not_read_may_set_each_routed_mark() {
 }
 
 #[test]
+fn a_firewall_may_count_connections_until_all_its_rules_are_known() {
+    let mut test = TestAgent::with_leader(with_fallback());
+    for (is_loaded, failure, counts_connections, expected) in [
+        (false, None, false, true),
+        (true, None, false, false),
+        (true, None, true, true),
+        (true, Some("`nft` is not installed"), false, true),
+    ] {
+        let rules = Arc::new(HostRules {
+            is_loaded,
+            failures: Vec::from_iter(failure.map(str::to_owned)),
+            counts_connections,
+            ..HostRules::default()
+        });
+        test.handle(Event::HostRules { rules });
+        let rules = test.agent.host_rules();
+        assert_eq!(rules.may_count_connections(), expected, "{rules:?}");
+    }
+}
+
+#[test]
 fn a_rule_for_some_clients_moves_only_their_network() {
     let mut test = TestAgent::with_leader(with_fallback());
     let network = "10.8.0.0/16".parse().unwrap();
