@@ -83,7 +83,7 @@ const OTHER_VERSIONS: [Server; 3] = [
 ];
 
 /// Its Patroni, from PyPI.
-const PATRONI_VERSION: &str = "4.1.5";
+const PATRONI_VERSION: &str = "5.0.0";
 
 /// SeaweedFS, for the suite `raft-programs`.
 pub const SEAWEEDFS: Server = Server {
@@ -157,7 +157,7 @@ pub const CONTAINER_TOOLS: [Server; 4] = [
     },
     Server {
         packages: &["docker-compose"],
-        version: "2.40.1",
+        version: "5.5.1",
         programs: &["docker-compose"],
     },
 ];
