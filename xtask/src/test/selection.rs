@@ -20,9 +20,8 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Parses names of tiers and suites. Any other word is a filter. A filter alone applies to all
-    /// suites except `kernels` and `arm64`, which run tests of the lab a second time. With
-    /// `only_additions`, a tier does not include those before it.
+    /// Parses names of tiers and suites. Any other word is a filter, which alone applies to all
+    /// tiers. With `only_additions`, a tier does not include those before it.
     pub fn parse(words: &[String], only_additions: bool) -> Result<Self> {
         let mut selection = Self::default();
         for word in words {
@@ -44,10 +43,7 @@ impl Selection {
         if selection.tiers.is_empty() && selection.whole_suites.is_empty() {
             match selection.filter {
                 None => selection.tiers = [Tier::Quick].into(),
-                Some(_) => {
-                    let suites = Suite::all().filter(|suite| !suite.repeats_tests());
-                    selection.whole_suites = suites.collect();
-                }
+                Some(_) => selection.tiers = Tier::all().collect(),
             }
         }
         Ok(selection)
@@ -64,7 +60,10 @@ impl Selection {
     /// Returns true if the tests of `suite` are selected, apart from the filter and from the modules
     /// `extended`.
     pub fn has_suite(&self, suite: Suite) -> bool {
-        self.whole_suites.contains(&suite) || self.tiers.contains(&Tier::of_suite(suite))
+        // These suites cannot filter their tests, and would boot their machines for half an hour.
+        let is_filtered_out = suite.repeats_tests() && self.filter.is_some();
+        self.whole_suites.contains(&suite)
+            || self.tiers.contains(&Tier::of_suite(suite)) && !is_filtered_out
     }
 
     /// Returns true if the test `name` of `suite` is selected.
@@ -139,7 +138,10 @@ mod tests {
         assert_eq!(selected("moves"), [1, 2]);
         assert_eq!(selected("ci moves"), [1]);
         assert_eq!(selected("lab moves"), [0; 0]);
-        assert!(!parse("kernel").unwrap().has_suite(Suite::Kernels));
+        for line in ["kernel", "all kernel"] {
+            let selection = parse(line).unwrap();
+            assert!(!selection.has_suite(Suite::Kernels) && !selection.has_suite(Suite::Arm64));
+        }
         assert!(parse("queue pair").is_err());
     }
 }
