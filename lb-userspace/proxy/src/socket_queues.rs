@@ -4,6 +4,7 @@
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::time::Duration;
 
+use lb_host::network::send_queue::is_sending;
 use libc::{IPPROTO_TCP, TCP_INFO, c_int};
 
 /// Returns true if bytes wait to be read or acknowledged, or if the connection has failed.
@@ -11,14 +12,6 @@ pub(super) fn has_queued_bytes(socket: impl AsFd) -> bool {
     rustix::io::ioctl_fionread(&socket) != Ok(0)
         || is_sending(&socket)
         || rustix::net::getpeername(socket).is_err()
-}
-
-/// Returns true if the other end has not acknowledged all bytes yet, and can still do so.
-pub(super) fn is_sending(socket: impl AsFd) -> bool {
-    let mut length: c_int = 0;
-    // SAFETY: this request writes one `int`.
-    unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::TIOCOUTQ, &raw mut length) };
-    length > 0 && rustix::net::getpeername(socket).is_ok()
 }
 
 /// What a socket has received, with or without data.

@@ -17,6 +17,7 @@ pub mod nics;
 pub mod resolver;
 pub mod routed_socket;
 pub mod routes;
+pub mod send_queue;
 pub mod sock_diag;
 mod syn_socket;
 pub mod vips;

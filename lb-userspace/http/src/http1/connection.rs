@@ -53,7 +53,7 @@ pub(crate) async fn serve(session: &Session, socket: &Socket, input: &mut Vec<u8
         let mut exchange = pin!(exchange::run(&mut client, &request, head));
         let end = poll_fn(|context| {
             // This comes first, so that no server gets a request that its client has given up.
-            if watch.has_given_up(context, &request, last_spoken.get())
+            if !request.is_confirmed() && watch.has_given_up(context, &request, last_spoken.get())
                 || session.order() == Some(Order::Reset)
             {
                 return Poll::Ready(Some(End::Reset));

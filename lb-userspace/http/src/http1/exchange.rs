@@ -12,7 +12,7 @@ use super::upload::Upload;
 use super::{consume, is_worth_parsing, tunnel};
 use crate::decision::{Failure, Kind, Reuse};
 use crate::message::{ANSWER_HEAD_MAX, AnswerHead, OwnError, RequestHead};
-use crate::request::{Attempt, End, Outcome, Request, Sender, Upgraded, forward};
+use crate::request::{Attempt, End, Outcome, Request, Sender, Stall, Upgraded, forward};
 use crate::service::Reservation;
 use crate::transport::{ServerSocket, Socket};
 
@@ -60,19 +60,24 @@ pub(super) async fn run<'a>(
                 .unwrap_or(End::Reset),
         );
     }
+    // Clients stop their upload if the answer says that the connection ends.
+    let takes_body = answer.head.status.is_success() && exchange.upload.is_expected();
     exchange.upload.end_attempts();
     exchange.kept_size = 0;
-    answer.head.closes_client |= exchange.is_last();
+    answer.head.closes_client |= exchange.is_last(takes_body);
     if answer.begin(exchange.client).is_err() {
         return Some(End::Reset);
     }
+    let mut stall = Stall::default();
     let passed = poll_fn(|context| {
-        let progress = exchange.poll_answer(context, &mut answer);
+        let progress = exchange.poll_answer(context, &mut answer, &mut stall);
         exchange.account(answer.size());
         progress
     });
     match passed.await {
-        Ok(()) => answer.head.closes_client.then(|| exchange.close()),
+        Ok(()) => {
+            (answer.head.closes_client || request.is_uploading.get()).then(|| exchange.close())
+        }
         Err(Cut) => Some(End::Reset),
     }
 }
@@ -249,41 +254,70 @@ impl Exchange<'_, '_> {
         outcome
     }
 
-    /// Passes the body of the answer, while the upload goes on.
+    /// Passes the body of the answer, while the upload goes on. After a success, it also finishes the upload,
+    /// because a server may answer first, and read the body afterwards.
     fn poll_answer(
         &mut self,
         context: &mut Context<'_>,
         answer: &mut Answer,
+        stall: &mut Stall,
     ) -> Poll<Result<(), Cut>> {
-        loop {
-            let is_complete = answer.head.body.is_complete();
-            if is_complete {
-                answer.release(
-                    self.request,
-                    self.upload.is_complete(),
-                    !answer.input.is_empty(),
-                );
-                self.request.take_lease();
-            } else if let Some(server) = &answer.server {
+        while !answer.head.body.is_complete() {
+            if let Some(server) = &answer.server {
                 self.upload
                     .drive(context, self.client, &server.socket, self.request)?;
             }
-            ready!(
-                self.client
-                    .poll_flush(context, is_complete && answer.head.closes_client)
-            )
-            .or(Err(Cut))?;
-            if is_complete {
-                return Poll::Ready(Ok(()));
-            }
+            ready!(self.client.poll_flush(context, false)).or(Err(Cut))?;
             // A write that has failed has taken the error, and left only the end.
             ready!(answer.poll_part(context, self.client, self.request, !self.upload.is_rejected))?;
         }
+        if let Some(server) = &answer.server
+            && answer.head.status.is_success()
+            && !self.upload.is_complete()
+        {
+            ready!(self.poll_late_upload(context, &server.socket, stall))?;
+        }
+        answer.release(
+            self.request,
+            self.upload.is_complete(),
+            !answer.input.is_empty(),
+        );
+        self.request.take_lease();
+        let flushed = self.client.poll_flush(context, answer.head.closes_client);
+        flushed.map_err(|_| Cut)
     }
 
-    /// Returns true if the connection must end for a reason of `lb`. The rest of a body may never be read.
-    fn is_last(&self) -> bool {
-        self.request.is_uploading.get() || self.request.session.is_ending()
+    /// Sends the rest of the body after the whole answer has arrived.
+    fn poll_late_upload(
+        &mut self,
+        context: &mut Context<'_>,
+        server: &Socket,
+        stall: &mut Stall,
+    ) -> Poll<Result<(), Cut>> {
+        if self
+            .client
+            .poll_flush(context, false)
+            .map_err(|_| Cut)?
+            .is_ready()
+        {
+            self.request.confirm();
+        }
+        self.upload
+            .drive(context, self.client, server, self.request)?;
+        if self.upload.is_complete() || self.upload.is_rejected {
+            return Poll::Ready(Ok(()));
+        }
+        match self.upload.unsent() {
+            [] => Poll::Pending,
+            // The reset shows a client that still sends that its body has not arrived.
+            _ => stall.poll(context, server.progress()).map(|()| Err(Cut)),
+        }
+    }
+
+    /// Returns true if the connection must end for a reason of `lb`. Unless the server `takes_body`, the rest
+    /// of a body may never be read.
+    fn is_last(&self, takes_body: bool) -> bool {
+        self.request.is_uploading.get() && !takes_body || self.request.session.is_ending()
     }
 
     fn close(&self) -> End {
@@ -295,7 +329,7 @@ impl Exchange<'_, '_> {
     }
 
     async fn answer_itself(&mut self, error: OwnError) -> Option<End> {
-        let closes = self.upload.head.closes_client || self.is_last();
+        let closes = self.upload.head.closes_client || self.is_last(false);
         let error = self.request.begin_own_answer(error);
         self.client
             .push(error.to_bytes(Some(&self.upload.head), closes));

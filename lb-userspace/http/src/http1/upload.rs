@@ -98,6 +98,11 @@ impl<'a> Upload<'a> {
         self.head.body.is_complete() && self.unsent().is_empty()
     }
 
+    /// Returns true if the client sends its body without further invitation, and the server has not refused it.
+    pub(super) const fn is_expected(&self) -> bool {
+        self.is_invited && !self.is_rejected
+    }
+
     pub(super) fn unsent(&self) -> &[u8] {
         &self.head.bytes[self.sent..]
     }

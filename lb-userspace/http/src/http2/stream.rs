@@ -18,7 +18,7 @@ use super::pipe::{Break, Leftovers, Part, Pipe};
 use super::size_of_fields;
 use super::upload::Upload;
 use crate::message::{OwnError, Summary, grpc};
-use crate::request::{Activity, FINISH_TIME, Order, Request, Session, Stage, forward};
+use crate::request::{Activity, FINISH_TIME, Order, Request, Session, Stage, Stall, forward};
 use crate::service::{Holding, Reservation};
 
 /// The most time that a call gets after the GOAWAY of an agent that stops, once a message of its answer has
@@ -221,6 +221,7 @@ impl Stream<'_> {
         // A server can send the head long before the result.
         let mut awaits_message = self.is_call;
         let mut awaits_status = self.is_call && status == StatusCode::OK;
+        let mut stall = Stall::default();
         let passed = poll_fn(|context| {
             // Each direction goes on while the other one is stalled, or has ended.
             let upload = call.with_upload(|upload| {
@@ -243,7 +244,7 @@ impl Stream<'_> {
                 })?;
             }
             if download.as_ref().is_none_or(Pipe::has_ended)
-                && call.with_upload(|it| it.is_running()) != Some(true)
+                && call.with_upload(|it| it.poll_end(context, &mut stall)) != Some(Poll::Pending)
             {
                 return Poll::Ready(Ok(()));
             }

@@ -1,6 +1,6 @@
 //! The body of a stream's request. It is sent as it arrives, and a small one is kept for a repeat.
 
-use std::task::Context;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream};
@@ -10,7 +10,7 @@ use http::header::CONTENT_LENGTH;
 use super::pipe::{Break, Part, Pipe};
 use super::received::Received;
 use crate::message::{Reserved, grpc};
-use crate::request::{COPY_MAX, Request};
+use crate::request::{COPY_MAX, Request, Stall};
 use crate::service::Reservation;
 
 /// The memory that each part of a copy takes beside its bytes.
@@ -51,9 +51,16 @@ impl<'a> Upload<'a> {
         matches!(self.body.ending, Some(Err(_)))
     }
 
-    /// Returns true if the present server is still to get a part.
-    pub(super) fn is_running(&self) -> bool {
-        self.pipe.as_ref().is_some_and(|it| !it.has_ended())
+    /// Is ready when the present server has got all that it takes. Must be polled once the whole answer has
+    /// arrived, because a server may answer first, and read the body afterwards.
+    pub(super) fn poll_end(&self, context: &mut Context<'_>, stall: &mut Stall) -> Poll<()> {
+        match &self.pipe {
+            Some(pipe) if pipe.poll_flushed(context).is_pending() => {
+                stall.poll(context, pipe.progress())
+            }
+            Some(pipe) if !pipe.has_ended() => Poll::Pending,
+            _ => Poll::Ready(()),
+        }
     }
 
     /// Returns true if a server may have got enough to apply the request: the whole body, or in a call of

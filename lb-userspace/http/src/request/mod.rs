@@ -6,6 +6,7 @@ mod fresh;
 mod idleness;
 mod measure;
 mod session;
+mod stall;
 mod state;
 mod stopwatch;
 mod thread;
@@ -16,6 +17,7 @@ pub(crate) use attempt::{Attempt, ERROR_BODY_MAX, Outcome};
 pub(crate) use forward::{Sender, forward};
 pub(crate) use idleness::Idleness;
 pub(crate) use session::{Activity, End, Order, Security, Session, Upgraded};
+pub(crate) use stall::Stall;
 pub(crate) use state::Request;
 pub(crate) use thread::{Stage, Thread};
 

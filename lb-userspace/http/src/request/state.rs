@@ -28,6 +28,8 @@ enum Progress {
     Sent,
     /// The client gets an answer.
     Answering,
+    /// The client has got the whole answer, which is a success, and the server is still to get a part of the body.
+    Confirmed,
 }
 
 /// A request runs until this is dropped.
@@ -157,7 +159,19 @@ impl<'a> Request<'a> {
     }
 
     pub(crate) fn is_answering(&self) -> bool {
-        self.progress.get() == Progress::Answering
+        matches!(
+            self.progress.get(),
+            Progress::Answering | Progress::Confirmed
+        )
+    }
+
+    /// Lets the upload go on even if the client closes its connection, because it has got a success.
+    pub(crate) fn confirm(&self) {
+        self.progress.set(Progress::Confirmed);
+    }
+
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.progress.get() == Progress::Confirmed
     }
 
     pub(crate) fn has_waited(&self) -> bool {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lb_config::Alpn;
+use lb_host::network::send_queue::is_sending;
 use lb_tls::Servers;
 use lb_tls::rustls::{AlertDescription, Error};
 use rustix::net::sockopt;
@@ -112,7 +113,8 @@ impl ServerSocket {
 
     /// Lets it end with a FIN, unless the source ports would become scarce. It must be between two requests.
     pub(crate) fn prepare_close(&self) {
-        if source_ports::admit_fin(self.peer.address) {
+        // A server that has answered early may still be reading, and a RST would drop the rest of the body.
+        if source_ports::admit_fin(self.peer.address) || is_sending(&*self.socket) {
             // Between two requests, nothing can be cut, so it may as well be lost.
             let _ = self.socket.try_notify_close();
             self.socket.reset_on_close(false);

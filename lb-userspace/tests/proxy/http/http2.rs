@@ -2,6 +2,7 @@
 
 mod operators;
 mod resources;
+mod uploads;
 
 use std::future::poll_fn;
 use std::time::{Duration, Instant};

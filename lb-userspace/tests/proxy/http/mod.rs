@@ -1,6 +1,7 @@
 //! Tests `mode = "http"`. The tests play both the client and the servers, byte by byte.
 
 mod descriptors;
+mod early_answers;
 mod faults;
 mod flows;
 mod forwarded_for;

@@ -1,0 +1,23 @@
+//! Streams whose body goes on after the answer has begun.
+
+use super::*;
+
+#[test]
+fn a_body_follows_a_success_beyond_the_window_of_the_server() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    run(async {
+        let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
+        let request = Request::post("http://kv/inbox").body(()).unwrap();
+        let (response, mut body) = client.sender.clone().send_request(request, false).unwrap();
+        // This fits the window of `lb`, but not that of the server.
+        let sent = vec![7; 200 << 10];
+        body.send_data(sent.clone().into(), true).unwrap();
+        let mut call = nodes.next().await;
+        // Meanwhile, `lb` reads the whole body.
+        nodes.server_of(&client, WRITE).await;
+        call.respond.send_response(Response::new(()), true).unwrap();
+        assert_eq!(response.await.unwrap().status(), 200);
+        let received = read_body(call.request.body_mut()).await.unwrap();
+        assert_eq!(received.len(), sent.len());
+    });
+}
