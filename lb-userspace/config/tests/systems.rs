@@ -121,6 +121,20 @@ fn only_a_redirect_of_vault_is_no_refusal() {
 }
 
 #[test]
+fn only_known_servers_share_connections_after_a_body() {
+    let known = ["consul", "etcd", "nomad", "raft-node", "rqlite", "vault"];
+    for system in known.into_iter().chain(["raft", "d-engine"]) {
+        let config = parse(system, "", "mode = \"http\"\nserver_port = 80");
+        let service = config.services.values().next().unwrap();
+        assert_eq!(
+            service.server_reads_bodies,
+            known.contains(&system),
+            "{system}"
+        );
+    }
+}
+
+#[test]
 fn the_reads_of_etcd_are_the_same_in_grpc_and_json() {
     let (reads, _) = http_paths("etcd", "");
     let is_read = |path: &str| {

@@ -155,7 +155,9 @@ fn remove_unsupported_keys(table: &mut Table) {
         "method" | "expect_status" => has_path,
         "keep_alive" => can_keep_connection,
         "error_limit" | "error_window" | "open_time" => counts_errors,
-        "fresh_reads" | "forwarded_for" | "redirect_is_refusal" => reads_requests,
+        "fresh_reads" | "forwarded_for" | "redirect_is_refusal" | "server_reads_bodies" => {
+            reads_requests
+        }
         "failback" => uses_one_server,
         _ => true,
     });

@@ -71,6 +71,9 @@ pub struct Service {
     /// In the mode `http`: whether a redirect to the same target on a server of the pool proves that
     /// the request was not applied. Default true.
     pub redirect_is_refusal: bool,
+    /// In the mode `http`: whether the servers never take an unread body for the next request, so that
+    /// clients can share the connections that have carried one. Default false.
+    pub server_reads_bodies: bool,
     /// In the mode `http`: how long a server may take until its answer begins. `None`: no limit.
     #[serde(serialize_with = "print::duration")]
     pub answer_timeout: Option<Duration>,

@@ -28,6 +28,7 @@ pub(super) struct HttpKeys {
     pub(super) forwarded_for: ForwardedFor,
     pub(super) forwarded_for_except: Vec<IpNet>,
     pub(super) redirect_is_refusal: Option<bool>,
+    pub(super) server_reads_bodies: bool,
     pub(super) answer_timeout: Option<Duration>,
     pub(super) tls: Option<Arc<PortTls>>,
     pub(super) server_tls: Option<Arc<ServerTls>>,
@@ -49,6 +50,7 @@ pub(super) fn read(
             "forwarded_for",
             "forwarded_for_except",
             "redirect_is_refusal",
+            "server_reads_bodies",
             "answer_timeout",
         ];
         let reason = "only a service that reads HTTP requests can use this; set mode = \"http\"";
@@ -87,6 +89,7 @@ pub(super) fn read(
         forwarded_for,
         forwarded_for_except,
         redirect_is_refusal: fields.read("redirect_is_refusal", value::boolean),
+        server_reads_bodies: fields.read("server_reads_bodies", value::boolean) == Some(true),
         answer_timeout: fields.read("answer_timeout", value::duration(ANSWER_TIMEOUT_RANGE)),
         tls: service_tls::read_port(fields),
         server_tls: service_tls::read_servers(fields, pool.map(|parsed| &parsed.pool)),

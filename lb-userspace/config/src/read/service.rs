@@ -151,6 +151,7 @@ pub(super) fn read(
             forwarded_for: http.forwarded_for,
             forwarded_for_except: http.forwarded_for_except.clone(),
             redirect_is_refusal: http.redirect_is_refusal.unwrap_or(true),
+            server_reads_bodies: http.server_reads_bodies,
             answer_timeout: http.answer_timeout,
             tls: http.tls.clone(),
             server_tls: http.server_tls.clone(),

@@ -120,6 +120,7 @@ pub fn service(name: &str, port: u16, route: Route) -> Service {
         forwarded_for: lb_config::ForwardedFor::Off,
         forwarded_for_except: Vec::new(),
         redirect_is_refusal: true,
+        server_reads_bodies: false,
         answer_timeout: None,
         tls: None,
         server_tls: None,

@@ -10,6 +10,9 @@ use http::{Method, StatusCode};
 pub(crate) enum Reuse {
     AnyClient,
     SameClient,
+    /// The same, and it is closed when no write may take it any more. Otherwise, each client that writes
+    /// now and then would keep a connection, and servers limit their number.
+    SameClientSoon,
     Never,
 }
 
@@ -21,6 +24,7 @@ impl Reuse {
         status: StatusCode,
         is_failure: bool,
         has_login: bool,
+        server_reads_bodies: bool,
     ) -> Self {
         let is_rejected = matches!(status.as_u16(), 401 | 403 | 405 | 413) && !has_login;
         let is_unusual = matches!(
@@ -29,7 +33,8 @@ impl Reuse {
         );
         match is_failure || is_rejected || is_unusual {
             true => Self::Never,
-            false => Self::SameClient,
+            false if server_reads_bodies => Self::AnyClient,
+            false => Self::SameClientSoon,
         }
     }
 }

@@ -129,11 +129,20 @@ impl Answer {
 /// Keeps a connection that is between two requests for those that it may carry next, or else closes it.
 pub(super) fn keep_idle(server: Box<ServerSocket>, session: &Session) {
     let thread = &session.thread;
-    let is_needed = session.login.get().is_some() || !thread.shared.descriptors.are_scarce();
+    let has_login = session.login.get().is_some();
+    let is_needed = has_login || !thread.shared.descriptors.are_scarce();
+    let (address, is_limited) = (server.peer.address, server.place.is_some());
     match server.reuse() {
         _ if !is_needed => return server.prepare_close(),
         Reuse::Never => return server.prepare_close(),
-        Reuse::SameClient => session.idle.put(server),
+        Reuse::SameClient | Reuse::SameClientSoon => {
+            session.idle.put(server);
+            // A login would be lost with its connection.
+            if is_limited && !has_login {
+                thread.limited.add_owner(address, &session.idle);
+            }
+        }
+        Reuse::AnyClient if is_limited => thread.limited.idle.put(server),
         Reuse::AnyClient => thread.idle.put(server),
     }
     thread.start_sweep();

@@ -90,10 +90,16 @@ impl Sender for Exchange<'_, '_> {
         if self.upload.head.logs_in {
             session.login.set(Some(attempt.server));
         }
-        let (mut server, handshake) = match self.take_idle(attempt) {
+        let limit = request.settings.server_limits.get(&attempt.server).copied();
+        let (mut server, handshake) = match self.take_idle(attempt, limit.is_some()) {
             Some(server) => (server, None),
             None => {
-                let open = async || attempt.open_socket(Alpn::Http1).await;
+                let open = async || {
+                    let place = limit.map(|it| session.thread.limited.reserve(attempt.server, it));
+                    let mut server = attempt.open_socket(Alpn::Http1).await?;
+                    server.place = place;
+                    Ok(server)
+                };
                 match Box::pin(attempt.connect(open)).await {
                     Ok((server, time)) => (server, Some(time)),
                     Err(outcome) => return outcome,
@@ -173,7 +179,7 @@ impl Exchange<'_, '_> {
     }
 
     /// Returns an idle connection to the server that the request may use. The client's own come first.
-    fn take_idle(&self, attempt: &Attempt<'_>) -> Option<Box<ServerSocket>> {
+    fn take_idle(&self, attempt: &Attempt<'_>, is_limited: bool) -> Option<Box<ServerSocket>> {
         let session = self.request.session;
         // A login would be lost with its connection.
         if session.login.get().is_some() {
@@ -183,18 +189,29 @@ impl Exchange<'_, '_> {
             return None;
         }
         let must_be_fresh = self.request.kind == Kind::Write || !attempt.may_repeat;
+        let shared = match is_limited {
+            true => &session.thread.limited.idle,
+            false => &session.thread.idle,
+        };
         match session.idle.take(attempt.peer, must_be_fresh) {
-            None if !self.is_private() => session.thread.idle.take(attempt.peer, must_be_fresh),
+            None if !self.is_private() => shared.take(attempt.peer, must_be_fresh),
             own => own,
         }
     }
 
     fn reuse_after(&self, status: StatusCode, is_failure: bool) -> Reuse {
         let has_login = self.request.session.login.get().is_some();
-        match self.upload.has_body {
-            true => Reuse::after_body(&self.upload.head.method, status, is_failure, has_login),
-            false if self.is_private() => Reuse::SameClient,
+        let (method, reads_bodies) = (
+            &self.upload.head.method,
+            self.request.settings.server_reads_bodies,
+        );
+        let reuse = match self.upload.has_body {
+            true => Reuse::after_body(method, status, is_failure, has_login, reads_bodies),
             false => Reuse::AnyClient,
+        };
+        match self.is_private() {
+            true => reuse.max(Reuse::SameClient),
+            false => reuse,
         }
     }
 

@@ -99,7 +99,7 @@ pub(crate) struct Session {
     /// The server at which the client has authenticated its connection.
     pub(crate) login: Cell<Option<SocketAddr>>,
     /// The connections to servers that no other client may use.
-    pub(crate) idle: IdleSockets,
+    pub(crate) idle: Arc<IdleSockets>,
 }
 
 impl Session {
@@ -153,7 +153,7 @@ impl Session {
                 open_request: Cell::new(None),
                 has_deadline: Cell::new(false),
                 login: Cell::new(None),
-                idle: IdleSockets::default(),
+                idle: Arc::default(),
             }
         })
     }

@@ -12,10 +12,10 @@ use tokio::time::sleep;
 
 use super::{Activity, Session};
 use crate::service::Shared;
-use crate::transport::IdleSockets;
+use crate::transport::{IdleSockets, LimitedServers};
 
 /// Time between two searches for connections to servers that were idle for too long.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The same for all idle connections, while requests wait for a file descriptor.
 const SCARCITY_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,6 +37,7 @@ pub(crate) struct Thread {
     pub(super) sessions: RefCell<Slab<Weak<Session>>>,
     /// The connections that any client may use.
     pub(crate) idle: IdleSockets,
+    pub(crate) limited: Arc<LimitedServers>,
     /// Lets the handshakes with clients take turns with the requests.
     pub(crate) handshake_turns: Mutex<()>,
     is_sweeping: Cell<bool>,
@@ -44,11 +45,12 @@ pub(crate) struct Thread {
 }
 
 impl Thread {
-    pub(crate) fn start(shared: Arc<Shared>) -> Rc<Self> {
+    pub(crate) fn start(shared: Arc<Shared>, limited: Arc<LimitedServers>) -> Rc<Self> {
         let thread = Rc::new(Self {
             shared,
             sessions: RefCell::default(),
             idle: IdleSockets::default(),
+            limited,
             handshake_turns: Mutex::default(),
             is_sweeping: Cell::new(false),
             stage: Cell::new(Stage::Serving),
@@ -105,13 +107,19 @@ impl Thread {
         spawn_local(async move {
             while thread.is_sweeping.get() {
                 sleep(SWEEP_INTERVAL).await;
-                let mut has_idle = thread.idle.sweep();
+                let mut has_idle = thread.idle.sweep() | thread.limited.sweep();
                 // A login would be lost with its connection.
                 thread
                     .for_each_session(|it| has_idle |= it.login.get().is_none() && it.idle.sweep());
                 thread.is_sweeping.set(has_idle);
             }
         });
+    }
+
+    /// Closes the idle connections to servers that any client may use.
+    pub(crate) fn close_shared_connections(&self) {
+        self.idle.close_all();
+        self.limited.idle.close_all();
     }
 
     /// Closes the idle connections to servers whenever a request or a client lacks a descriptor.
@@ -121,7 +129,7 @@ impl Thread {
             if !descriptors.are_scarce() {
                 descriptors.become_scarce().await;
             }
-            self.idle.close_all();
+            self.close_shared_connections();
             self.for_each_session(|session| match session.activity.get() {
                 Activity::Multiplexed(_) => session.wake(),
                 _ if session.login.get().is_none() => session.idle.close_all(),

@@ -43,6 +43,9 @@ pub(crate) struct Settings {
     /// `HOST:PORT` of each server, by its address and by its name, in lower case. A redirect to one of
     /// them is a refusal, so this is empty without `redirect_is_refusal`.
     pub(crate) authorities: HashSet<String>,
+    pub(crate) server_reads_bodies: bool,
+    /// The `max_connections` of the servers that have one.
+    pub(crate) server_limits: foldhash::HashMap<SocketAddr, u32>,
     pub(crate) tls: ServiceTls,
     /// True if a client must have proven a certificate.
     pub(crate) needs_certificate: bool,
@@ -132,6 +135,12 @@ impl Services {
                 send_proxy: pool.send_proxy.map(Into::into),
                 answer_timeout: service.answer_timeout,
                 idle_timeout: service.idle_timeout,
+                server_reads_bodies: service.server_reads_bodies,
+                server_limits: (pool.servers.iter())
+                    .filter_map(|it| {
+                        Some((service.server_address(it.address), it.max_connections?))
+                    })
+                    .collect(),
                 authorities: match service.redirect_is_refusal {
                     true => authorities(service, pool),
                     false => HashSet::new(),

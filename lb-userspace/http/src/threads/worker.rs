@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use super::{Listener, accept, connection};
 use crate::request::{Activity, Order, Session, Stage, Thread};
 use crate::service::{Client, Services, Settings, Shared};
+use crate::transport::LimitedServers;
 
 /// Time that the clients get to take their last answers when the thread ends.
 const STOP_TIME: Duration = Duration::from_millis(200);
@@ -39,17 +40,20 @@ impl Drop for Place {
 
 /// All threads. They are started for the first service in this mode.
 #[derive(Default)]
-pub(super) struct Workers(OnceLock<Vec<Worker>>);
+pub(super) struct Workers {
+    all: OnceLock<Vec<Worker>>,
+    limited: Arc<LimitedServers>,
+}
 
 impl Workers {
     pub(super) fn start(self: &Arc<Self>, count: usize, shared: &Arc<Shared>) -> io::Result<()> {
         let started = (0..count).map(|_| Worker::start(Arc::clone(shared), Arc::clone(self)));
-        let _ = self.0.set(started.collect::<io::Result<_>>()?);
+        let _ = self.all.set(started.collect::<io::Result<_>>()?);
         Ok(())
     }
 
     pub(super) fn all(&self) -> &[Worker] {
-        self.0.get().map_or(&[], Vec::as_slice)
+        self.all.get().map_or(&[], Vec::as_slice)
     }
 
     /// Gives a connection to the thread with the fewest connections.
@@ -131,7 +135,8 @@ async fn run(
     workers: Arc<Workers>,
     mut commands: mpsc::UnboundedReceiver<Command>,
 ) {
-    let (thread, kept) = (Thread::start(shared), Rc::new(RefCell::new(Vec::new())));
+    let thread = Thread::start(shared, Arc::clone(&workers.limited));
+    let kept = Rc::new(RefCell::new(Vec::new()));
     // Each thread has its own copy, so that a request changes no count that other threads share.
     let mut services = HashMap::<SocketAddr, Rc<Settings>>::default();
     let mut acceptors = JoinSet::new();
@@ -198,5 +203,5 @@ async fn stop(thread: &Thread) {
     while thread.has_session(|_| true) && Instant::now() < deadline {
         pause().await;
     }
-    thread.idle.close_all();
+    thread.close_shared_connections();
 }

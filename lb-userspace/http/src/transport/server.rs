@@ -13,7 +13,7 @@ use rustix::net::sockopt;
 use tokio::net::TcpStream;
 use tracing::debug;
 
-use super::{HandshakeError, Socket, Tls, source_ports};
+use super::{HandshakeError, Place, Socket, Tls, source_ports};
 use crate::decision::Reuse;
 use crate::service::{Descriptor, Shared};
 
@@ -39,7 +39,7 @@ pub(crate) enum ConnectError {
 /// certificates of services can have different rights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Peer {
-    address: SocketAddr,
+    pub(crate) address: SocketAddr,
     /// 0 without TLS.
     tls_version: u64,
 }
@@ -59,6 +59,8 @@ pub(crate) struct ServerSocket {
     pub(crate) peer: Peer,
     /// The address and port that the server sees.
     pub(crate) source: SocketAddr,
+    /// `None` if the server has no `max_connections`.
+    pub(crate) place: Option<Place>,
     reuse: Reuse,
     _descriptor: Descriptor,
 }
@@ -97,6 +99,7 @@ impl ServerSocket {
             socket,
             peer,
             source,
+            place: None,
             reuse: Reuse::AnyClient,
             _descriptor: descriptor,
         }))

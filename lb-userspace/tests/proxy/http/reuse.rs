@@ -42,11 +42,21 @@ fn a_connection_that_has_carried_a_body_stays_with_its_client() {
 
 #[test]
 fn clients_share_a_connection_that_has_carried_no_body() {
-    let (servers, agent) = cluster::<1>(TO_LEADER);
     let empty = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
+    expect_sharing(TO_LEADER, empty, 401);
+}
+
+#[test]
+fn clients_share_a_connection_after_a_body_if_the_server_reads_bodies() {
+    expect_sharing(&format!("{TO_LEADER}server_reads_bodies = true"), PUT, 200);
+}
+
+/// Sends `request` from new clients, until it arrives on the connection of an earlier one.
+fn expect_sharing(keys: &str, request: &str, status: u16) {
+    let (servers, agent) = cluster::<1>(keys);
     let mut idle: Vec<TcpStream> = Vec::new();
     wait_for("a request on the connection of an earlier client", || {
-        let client = ask(&agent, empty);
+        let client = ask(&agent, request);
         let has_request = |stream: &TcpStream| {
             let flags = rustix::net::RecvFlags::PEEK | rustix::net::RecvFlags::DONTWAIT;
             matches!(rustix::net::recv(stream, &mut [0], flags), Ok((_, 1)))
@@ -56,12 +66,75 @@ fn clients_share_a_connection_that_has_carried_no_body() {
             false => servers[0].try_accept().map(Some),
         });
         let Some(server) = new else { return Some(()) };
-        expect_text(&server, empty);
-        send(&server, &keeping(401, ""));
-        expect_status(&client, 401);
+        expect_text(&server, request);
+        send(&server, &keeping(status, ""));
+        expect_status(&client, status);
         idle.push(server);
         None
     });
+}
+
+/// Returns true if `lb` has closed this connection.
+fn has_ended(server: &TcpStream) -> bool {
+    let flags = rustix::net::RecvFlags::PEEK | rustix::net::RecvFlags::DONTWAIT;
+    matches!(rustix::net::recv(server, &mut [0], flags), Ok((_, 0)))
+}
+
+/// Returns the client, and the server's side of the new connection on which the request has arrived.
+fn serve_and_keep(servers: &[Server], agent: &Agent, request: &str) -> (TcpStream, TcpStream) {
+    let client = ask(agent, request);
+    let (_, server, _) = receive(servers);
+    send(&server, OK_AND_KEEP);
+    expect_status(&client, 200);
+    (client, server)
+}
+
+#[test]
+fn a_connection_that_has_carried_a_body_ends_before_an_older_one_without() {
+    // A busy machine can delay the sweep until both are due.
+    wait_for("the end of only the newer connection", || {
+        let (servers, agent) = cluster::<1>(TO_LEADER);
+        let [reader, writer] = [GET, PUT].map(|it| (ask(&agent, it), receive(&servers).1));
+        for (client, server) in [&reader, &writer] {
+            send(server, OK_AND_KEEP);
+            expect_status(client, 200);
+        }
+        expect_end(&writer.1);
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        (!has_ended(&reader.1)).then_some(())
+    });
+}
+
+fn cluster_with_limit(limit: usize) -> ([Server; 1], Agent) {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    let file = std::fs::read_to_string(agent.path("lb.toml")).unwrap();
+    let server = format!("name = \"n1\", max_connections = {limit}");
+    agent.write_file(&file.replace("name = \"n1\"", &server));
+    agent.lb(&["reload"]);
+    (servers, agent)
+}
+
+#[test]
+fn idle_connections_count_against_the_limit_of_a_server() {
+    let (servers, agent) = cluster_with_limit(2);
+    let mut all = Vec::new();
+    for _ in 0..8 {
+        all.push(serve_and_keep(&servers, &agent, PUT));
+        let open = all.iter().filter(|(_, server)| !has_ended(server));
+        assert!(open.count() <= 2);
+    }
+}
+
+#[test]
+fn all_threads_share_the_idle_connections_to_a_server_with_a_limit() {
+    let (servers, agent) = cluster_with_limit(1);
+    let (_first, server) = serve_and_keep(&servers, &agent, GET);
+    for client in [(); 4].map(|()| connect(agent.address())) {
+        send(&client, GET);
+        expect_text(&server, GET);
+        send(&server, OK_AND_KEEP);
+        expect_status(&client, 200);
+    }
 }
 
 #[test]
