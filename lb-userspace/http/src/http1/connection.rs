@@ -6,7 +6,6 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use http::Method;
 use tokio::sync::futures::OwnedNotified;
 use tokio::task::unconstrained;
 use tokio::time::{Sleep, sleep};
@@ -41,7 +40,6 @@ pub(crate) async fn serve(session: &Session, socket: &Socket, input: &mut Vec<u8
     loop {
         let mut reader = HeadReader::new(&client);
         let head = match poll_fn(|context| reader.poll(context, &mut client, &mut idleness)).await {
-            Ok(head) if head.method == Method::CONNECT => return End::Reject(OwnError::CONNECT),
             Ok(head) => head,
             Err(end) => return end,
         };

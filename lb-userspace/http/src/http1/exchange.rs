@@ -53,7 +53,7 @@ pub(super) async fn run<'a>(
         Err(error) => return Box::pin(exchange.answer_itself(error)).await,
     };
     request.begin_answer(answer.head.summary.status);
-    if answer.head.status == StatusCode::SWITCHING_PROTOCOLS {
+    if answer.head.is_switch {
         return Some(
             Box::pin(exchange.upgrade(answer))
                 .await
@@ -238,8 +238,7 @@ impl Exchange<'_, '_> {
                     AnswerHead::parse(input, &self.upload.head).map_err(|_| closed())?
             {
                 consume(input, length);
-                if !head.status.is_informational() || head.status == StatusCode::SWITCHING_PROTOCOLS
-                {
+                if !head.status.is_informational() || head.is_switch {
                     return Poll::Ready(Ok(head));
                 }
                 // After a repeat, a second server can invite the body.

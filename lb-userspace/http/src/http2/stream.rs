@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
 use http::header::{EXPECT, HOST};
-use http::{Method, Response, StatusCode};
+use http::{Response, StatusCode};
 use tokio::time::{Sleep, sleep_until};
 
 use super::call::{Answer, Call};
@@ -85,9 +85,7 @@ pub(super) async fn serve(
         kept_size: Cell::new(0),
     };
     let mut memory = Reservation::new(&shared.streams);
-    let answer = if call.head.method == Method::CONNECT {
-        Err(OwnError::CONNECT)
-    } else if call.head.headers.get_all(HOST).iter().nth(1).is_some() {
+    let answer = if call.head.headers.get_all(HOST).iter().nth(1).is_some() {
         Err(OwnError::BAD_REQUEST)
     } else if !memory.grow_to(FIXED_COST + call.head_size) {
         Err(OwnError::NO_MEMORY)

@@ -24,6 +24,8 @@ pub struct AnswerHead {
     pub closes_client: bool,
     /// True if the server's connection must carry no further request.
     pub closes_server: bool,
+    /// True if the connection is a tunnel after this head: after an upgrade, or after CONNECT.
+    pub(crate) is_switch: bool,
     is_for_http10: bool,
 }
 
@@ -62,14 +64,16 @@ impl AnswerHead {
         let status = StatusCode::from_u16(code).or(Err(Invalid::Malformed))?;
         let (facts, is_http10) = (Facts::of(parsed.headers)?, parsed.version == Some(0));
         let has_codings = facts.is_chunked || facts.has_other_coding;
-        let is_switch = status == StatusCode::SWITCHING_PROTOCOLS;
+        let is_upgrade = status == StatusCode::SWITCHING_PROTOCOLS;
         if has_codings && is_http10
             || facts.has_other_coding && request.is_http10
-            || is_switch && !request.is_upgrade
+            || is_upgrade && !request.is_upgrade
         {
             return Err(Invalid::Malformed);
         }
-        let is_empty = status.is_informational() || status == StatusCode::NO_CONTENT;
+        let accepts_connect = request.method == Method::CONNECT && status.is_success();
+        let is_switch = is_upgrade || accepts_connect && facts.opens_tunnel(status, request);
+        let is_empty = is_switch || status.is_informational() || status == StatusCode::NO_CONTENT;
         let has_body =
             !is_empty && status != StatusCode::NOT_MODIFIED && request.method != Method::HEAD;
         let has_length = !has_body || facts.length.is_some() && !has_codings;
@@ -132,6 +136,7 @@ impl AnswerHead {
                 (false, false) => Body::chunks_of_answer(!request.is_http10),
             },
             closes_client: request.closes_client
+                || accepts_connect
                 || has_two_framings
                 || !has_length && request.is_http10,
             closes_server: request.closes_server
@@ -139,6 +144,7 @@ impl AnswerHead {
                 || announces_forbidden_body
                 || ends_with_connection
                 || facts.options.closes(is_http10),
+            is_switch,
             is_for_http10: request.is_http10,
         };
         Ok(Some((head, length)))
@@ -147,7 +153,7 @@ impl AnswerHead {
     /// Returns the head for the client, whose connection is to end if [`Self::closes_client`] is set.
     pub fn finish(&mut self) -> Vec<u8> {
         let mut bytes = std::mem::take(&mut self.lines);
-        if !self.status.is_informational() {
+        if !self.status.is_informational() && !self.is_switch {
             write_persistence(&mut bytes, self.closes_client, self.is_for_http10);
         }
         bytes.extend_from_slice(b"\r\n");
@@ -181,6 +187,18 @@ impl<'a> Facts<'a> {
             }
         }
         Ok(facts)
+    }
+
+    /// Returns true if this success for CONNECT begins a tunnel. A server that ignores the method answers as
+    /// usual, and through a tunnel, it would then get requests that bypass the rules of `lb`.
+    fn opens_tunnel(&self, status: StatusCode, request: &RequestHead) -> bool {
+        let has_framing = self.length.is_some() || self.is_chunked || self.has_other_coding;
+        match request.target().contains(&b'/') {
+            // Go's RPC connects to a path. Without framing, no ordinary answer can keep its connection.
+            true => status == StatusCode::OK && !has_framing,
+            // Some proxies announce chunks, or an empty body (RFC 9110, 9.3.6).
+            false => self.length.unwrap_or(0) == 0,
+        }
     }
 
     /// Accepts only a plain name, because clients differ in whether a list such as `chunked,` means chunks.
@@ -308,6 +326,42 @@ mod tests {
             ),
         ] {
             assert_eq!(forward(request, sent).as_deref(), Ok(received));
+        }
+    }
+
+    #[test]
+    fn only_a_server_that_means_a_tunnel_gets_one() {
+        for (target, sent, received) in [
+            ("a:1", "HTTP/1.1 200 -||", "HTTP/1.1 200 -||"),
+            (
+                "a:1",
+                "HTTP/1.1 200 -|transfer-encoding: chunked||",
+                "HTTP/1.1 200 -||",
+            ),
+            ("/_goRPC_", "HTTP/1.0 200 -||", "HTTP/1.1 200 -||"),
+            (
+                "a:1",
+                "HTTP/1.1 407 -|content-length: 0||",
+                "HTTP/1.1 407 -|content-length: 0||",
+            ),
+            (
+                "a:1",
+                "HTTP/1.1 200 -|content-length: 2||ok",
+                "HTTP/1.1 200 -|content-length: 2|connection: close||ok",
+            ),
+            (
+                "/",
+                "HTTP/1.1 200 -|content-length: 0||",
+                "HTTP/1.1 200 -|content-length: 0|connection: close||",
+            ),
+            (
+                "http://a/",
+                "HTTP/1.1 204 -||",
+                "HTTP/1.1 204 -|connection: close||",
+            ),
+        ] {
+            let request = format!("CONNECT {target} HTTP/1.1");
+            assert_eq!(forward(&request, sent).as_deref(), Ok(received));
         }
     }
 

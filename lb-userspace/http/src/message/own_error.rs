@@ -32,11 +32,6 @@ impl OwnError {
         "http_request_error",
         "the head of the request has more than 64 KiB, or more than 100 fields",
     );
-    pub(crate) const CONNECT: Self = Self::new(
-        StatusCode::METHOD_NOT_ALLOWED,
-        "http_request_denied",
-        "lb opens no tunnels",
-    );
     pub(crate) const NEEDS_TLS: Self = Self::new(
         StatusCode::BAD_REQUEST,
         "http_request_error",

@@ -58,7 +58,7 @@ pub(crate) enum End {
     /// The same, after an answer of `lb` to a request that was not read.
     Reject(OwnError),
     Reset,
-    /// To the proxy, after the status 101.
+    /// To the proxy, after an upgrade or CONNECT.
     Upgrade(Box<Upgraded>),
     /// To the next agent.
     Keep,
@@ -66,7 +66,7 @@ pub(crate) enum End {
     Http2,
 }
 
-/// The server's side of a connection after the status 101.
+/// The server's side of a connection after an upgrade or CONNECT.
 pub(crate) struct Upgraded {
     pub(crate) server: Box<ServerSocket>,
     pub(crate) lease: Box<dyn Lease>,

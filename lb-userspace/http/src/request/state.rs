@@ -82,7 +82,7 @@ impl<'a> Request<'a> {
         });
         Self {
             session,
-            kind: if is_upgrade {
+            kind: if is_upgrade || method == Method::CONNECT {
                 Kind::Write
             } else {
                 settings.paths.classify(method, path)

@@ -44,7 +44,7 @@ pub struct Client {
     pub is_counted: bool,
 }
 
-/// A connection after the status 101.
+/// A connection after an upgrade or CONNECT.
 pub struct Tunnel {
     /// The client, with the bytes for the server.
     pub client: Client,

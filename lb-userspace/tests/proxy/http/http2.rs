@@ -706,7 +706,10 @@ fn a_client_that_cancels_too_many_streams_has_to_reconnect() {
             let open = |_| send(Request::post("http://kv/").body(()).unwrap());
             let _cancelled = Vec::from_iter((0..count).map(open));
             // `lb` answers this itself, after it has read the others.
-            let Ok((last, _)) = send(Request::connect("kv:80").body(()).unwrap()) else {
+            let invalid = Request::get("http://kv/")
+                .header("host", "kv")
+                .header("host", "kv");
+            let Ok((last, _)) = send(invalid.body(()).unwrap()) else {
                 break;
             };
             let _ = last.await;

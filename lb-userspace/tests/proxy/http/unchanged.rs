@@ -202,6 +202,25 @@ fn an_upgrade_takes_the_route_and_follows_the_table_of_open_connections() {
 }
 
 #[test]
+fn connect_is_a_write_and_after_a_success_a_tunnel() {
+    let (servers, agent) = cluster::<2>(&format!("{SPREAD}read_paths = '/'"));
+    for target in ["a:1", "/_goRPC_"] {
+        let request = format!("CONNECT {target} HTTP/1.1\r\nhost: a:1\r\n\r\n");
+        let client = ask(&agent, &request);
+        assert_eq!(reply(&servers, &failure(407, "", "")), 0);
+        expect_status(&client, 407);
+        send(&client, &format!("{request}early"));
+        let (index, server, received) = receive(&servers);
+        assert_eq!((index, received), (0, request));
+        let answer = "HTTP/1.1 200 Connection established\r\n\r\nhello";
+        send(&server, answer);
+        expect_text(&client, answer);
+        expect_text(&server, "early");
+        exchange(&client, &server);
+    }
+}
+
+#[test]
 fn a_connection_with_a_login_serves_no_other_client_and_keeps_its_server() {
     let (servers, agent) = cluster::<3>(SPREAD);
     let client = ask(
@@ -252,7 +271,6 @@ fn bad_input_reaches_no_server() {
     let idle = connect(agent.address());
     for (request, status) in [
         ("hello\r\n\r\n".to_owned(), 400),
-        ("CONNECT a:1 HTTP/1.1\r\nhost: a:1\r\n\r\n".to_owned(), 405),
         (with("host: b"), 400),
         (with("content-length: 1\r\ncontent-length: 2"), 400),
         (with("content-length: -1"), 400),

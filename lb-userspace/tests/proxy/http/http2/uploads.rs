@@ -21,3 +21,25 @@ fn a_body_follows_a_success_beyond_the_window_of_the_server() {
         assert_eq!(received.len(), sent.len());
     });
 }
+
+#[test]
+fn connect_is_a_write_and_after_a_success_a_tunnel() {
+    let (servers, agent) = cluster::<2>(&format!("{SPREAD}read_paths = '/'"));
+    run(async {
+        let (client, mut nodes) = (Client::new(&agent).await, Nodes::new(&servers));
+        let request = Request::connect("a:1").body(()).unwrap();
+        let (response, mut up) = client.sender.clone().send_request(request, false).unwrap();
+        let mut call = nodes.next().await;
+        assert_eq!(call.server, 0);
+        assert_eq!(call.request.uri(), "a:1");
+        let mut down = call.begin();
+        let mut body = response.await.unwrap().into_body();
+        up.send_data("question".into(), true).unwrap();
+        assert_eq!(
+            read_body(call.request.body_mut()).await.unwrap(),
+            b"question"
+        );
+        down.send_data("answer".into(), true).unwrap();
+        assert_eq!(read_body(&mut body).await.unwrap(), b"answer");
+    });
+}
