@@ -108,6 +108,7 @@ fn read_request(bytes: Vec<u8>) -> Option<Message> {
     });
     let length = bytes.len();
     let mut connection = server::conn::http1::Builder::new()
+        .max_headers(count_lines(&bytes))
         .half_close(true)
         .header_read_timeout(None)
         .serve_connection(Peer::new(bytes, true), service);
@@ -130,6 +131,7 @@ fn read_request(bytes: Vec<u8>) -> Option<Message> {
 
 fn read_answer(bytes: &[u8], request: Request, repairs: bool) -> Option<Message> {
     let handshake = client::conn::http1::Builder::new()
+        .max_headers(count_lines(bytes))
         .allow_spaces_after_header_name_in_responses(repairs)
         .allow_obsolete_multiline_headers_in_responses(repairs)
         .handshake(Peer::new(bytes.to_vec(), false));
@@ -162,6 +164,11 @@ fn read_answer(bytes: &[u8], request: Request, repairs: bool) -> Option<Message>
     let parts = connection.into_parts();
     message.unread = parts.read_buf.len() + parts.io.unread.len();
     Some(message)
+}
+
+/// Returns the most fields that a head in `bytes` can have. By default, hyper accepts fewer than `lb`.
+fn count_lines(bytes: &[u8]) -> usize {
+    bytes.split(|&byte| byte == b'\n').count()
 }
 
 async fn read_body(mut message: Message, mut body: Incoming) -> Option<Message> {

@@ -17,6 +17,10 @@ use crate::message::{Body, Invalid};
 /// An empty buffer of at most this size is kept for the next message.
 const KEPT_BUFFER: usize = 512;
 
+/// A head of at most this size is parsed after each line, so that an invalid one fails at once. A larger one is
+/// only parsed at its end.
+const USUAL_HEAD_MAX: usize = 4 << 10;
+
 /// Passes `new` bytes of a body to `output`. `unused` has the bytes before them, and gets what is left.
 fn pass(
     body: &mut Body,
@@ -47,5 +51,12 @@ fn consume(buffer: &mut Vec<u8>, length: usize) {
 /// would take quadratic time.
 fn is_worth_parsing(buffer: &[u8], new: usize, limit: usize) -> bool {
     let earlier = buffer.len() - new;
-    earlier == 0 || buffer.len() >= limit || buffer[earlier..].contains(&b'\n')
+    if earlier == 0 || buffer.len() >= limit {
+        return true;
+    }
+    if buffer.len() <= USUAL_HEAD_MAX {
+        return buffer[earlier..].contains(&b'\n');
+    }
+    let end = &buffer[earlier.saturating_sub(2)..];
+    end.array_windows().any(|it| it == b"\n\n") || end.array_windows().any(|it| it == b"\n\r\n")
 }

@@ -5,7 +5,7 @@ use std::mem::MaybeUninit;
 use http::{Method, StatusCode};
 use httparse::{Header, ParserConfig};
 
-use super::fields::{FIELDS_MAX, Name, Options, add_length, tokens, write_field, write_length};
+use super::fields::{Name, Options, add_length, tokens, with_room, write_field, write_length};
 use super::{
     ANSWER_HEAD_MAX, Body, Invalid, RequestHead, Summary, count_empty_lines, head_length, truncate,
 };
@@ -31,8 +31,8 @@ pub struct AnswerHead {
 
 /// What the fields of an answer say.
 #[derive(Default)]
-struct Facts<'a> {
-    options: Options<'a>,
+struct Facts {
+    options: Options,
     length: Option<u64>,
     /// True if the last coding is `chunked`.
     is_chunked: bool,
@@ -45,7 +45,16 @@ impl AnswerHead {
     /// # Errors
     /// It is no valid answer to this `request`, and the server's connection must end.
     pub fn parse(input: &[u8], request: &RequestHead) -> Result<Option<(Self, usize)>, Invalid> {
-        let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+        with_room(input, ANSWER_HEAD_MAX, |fields| {
+            Self::parse_into(fields, input, request)
+        })
+    }
+
+    fn parse_into<'a>(
+        fields: &mut [MaybeUninit<Header<'a>>],
+        input: &'a [u8],
+        request: &RequestHead,
+    ) -> Result<Option<(Self, usize)>, Invalid> {
         let mut parsed = httparse::Response::new(&mut []);
         let status = ParserConfig::default()
             .allow_spaces_after_header_name_in_responses(true)
@@ -53,7 +62,7 @@ impl AnswerHead {
             .parse_response_with_uninit_headers(
                 &mut parsed,
                 truncate(input, ANSWER_HEAD_MAX),
-                &mut fields,
+                fields,
             )?;
         let (Some(length), Some(code)) = (
             head_length(status, input.len(), ANSWER_HEAD_MAX)?,
@@ -166,8 +175,8 @@ impl AnswerHead {
     }
 }
 
-impl<'a> Facts<'a> {
-    fn of(fields: &[Header<'a>]) -> Result<Self, Invalid> {
+impl Facts {
+    fn of(fields: &[Header<'_>]) -> Result<Self, Invalid> {
         let mut facts = Self::default();
         for field in fields {
             match Name::of(field) {

@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use httparse::{EMPTY_HEADER, Status};
 
-use super::fields::{FIELDS_MAX, Name, write_field};
+use super::fields::{Name, USUAL_FIELDS_MAX, write_field};
 use super::{HEAD_MAX, Invalid, Reserved, head_length, truncate};
 
 /// The longest line with the size of a chunk and its extensions.
@@ -174,7 +174,7 @@ impl Body {
             self.write_framing(output, b"0\r\n\r\n");
             return Ok(Some(2));
         }
-        let mut fields = [EMPTY_HEADER; FIELDS_MAX];
+        let mut fields = [EMPTY_HEADER; USUAL_FIELDS_MAX];
         let (status, fields) =
             match httparse::parse_headers(truncate(input, HEAD_MAX), &mut fields)? {
                 Status::Complete((length, fields)) => (Status::Complete(length), fields),

@@ -1,11 +1,29 @@
 //! The fields of HTTP/1 that frame a message, or only concern one connection (RFC 9110, 7.6.1).
 
+use std::collections::BTreeSet;
+use std::mem::MaybeUninit;
+
 use httparse::Header;
 
-use super::Invalid;
+use super::{Invalid, truncate};
 
-/// The most fields of a head, or of trailers.
-pub(super) const FIELDS_MAX: usize = 100;
+/// The most fields of trailers, and of a head that is parsed without an allocation.
+pub(super) const USUAL_FIELDS_MAX: usize = 100;
+
+/// Calls `parse` with room for the fields of the head in `input`, of which there can be one in each line.
+pub(super) fn with_room<'a, T>(
+    input: &'a [u8],
+    limit: usize,
+    parse: impl Fn(&mut [MaybeUninit<Header<'a>>]) -> Result<T, Invalid>,
+) -> Result<T, Invalid> {
+    match parse(&mut [const { MaybeUninit::uninit() }; USUAL_FIELDS_MAX]) {
+        Err(Invalid::TooLarge) => {
+            let lines = truncate(input, limit).split(|&byte| byte == b'\n');
+            parse(&mut Box::new_uninit_slice(lines.count()))
+        }
+        result => result,
+    }
+}
 
 /// What the name of a field means to `lb`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,16 +78,17 @@ impl Name {
 
 /// The tokens of the fields `Connection`.
 #[derive(Default)]
-pub(super) struct Options<'a> {
+pub(super) struct Options {
     close: bool,
     keep_alive: bool,
     pub(super) upgrade: bool,
-    /// The names of further fields that only concern this connection.
-    names: Vec<&'a [u8]>,
+    /// The names of further fields that only concern this connection, in lower case. A head can have
+    /// thousands of them, and as many fields.
+    names: BTreeSet<Vec<u8>>,
 }
 
-impl<'a> Options<'a> {
-    pub(super) fn add(&mut self, value: &'a [u8]) {
+impl Options {
+    pub(super) fn add(&mut self, value: &[u8]) {
         for token in tokens(value) {
             if token.eq_ignore_ascii_case(b"keep-alive") {
                 self.keep_alive = true;
@@ -78,7 +97,7 @@ impl<'a> Options<'a> {
             } else if token.eq_ignore_ascii_case(b"upgrade") {
                 self.upgrade = true;
             } else {
-                self.names.push(token);
+                self.names.insert(token.to_ascii_lowercase());
             }
         }
     }
@@ -91,8 +110,11 @@ impl<'a> Options<'a> {
     /// Returns true if the field must not be forwarded. A sender can remove neither what frames its message,
     /// nor what says that it accepts trailers.
     pub(super) fn removes(&self, name: Name, field: &Header<'_>) -> bool {
-        let is_named = |token: &&[u8]| token.eq_ignore_ascii_case(field.name.as_bytes());
-        name.is_hop() || self.names.iter().any(is_named) && !name.is_essential() && name != Name::Te
+        let is_named = !self.names.is_empty()
+            && self
+                .names
+                .contains(&field.name.as_bytes().to_ascii_lowercase());
+        name.is_hop() || is_named && !name.is_essential() && name != Name::Te
     }
 }
 

@@ -35,7 +35,7 @@ pub(crate) const ANSWER_HEAD_MAX: usize = 128 << 10;
 pub enum Invalid {
     /// It is no message of HTTP/1, or its borders have two readings.
     Malformed,
-    /// Its head is too long, or has too many fields.
+    /// Its head is too long, or its trailers have too many fields.
     TooLarge,
 }
 

@@ -30,7 +30,7 @@ impl OwnError {
     pub(crate) const LARGE_HEAD: Self = Self::new(
         StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
         "http_request_error",
-        "the head of the request has more than 64 KiB, or more than 100 fields",
+        "the head of the request has more than 64 KiB",
     );
     pub(crate) const NEEDS_TLS: Self = Self::new(
         StatusCode::BAD_REQUEST,

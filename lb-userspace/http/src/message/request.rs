@@ -7,7 +7,7 @@ use http::Method;
 use httparse::Header;
 use lb_config::ForwardedFor;
 
-use super::fields::{FIELDS_MAX, Name, Options, add_length, tokens, write_field, write_length};
+use super::fields::{Name, Options, add_length, tokens, with_room, write_field, write_length};
 use super::{
     Body, HEAD_MAX, Invalid, Origin, count_empty_lines, head_length, origin, target, truncate,
 };
@@ -38,7 +38,7 @@ pub struct RequestHead {
 /// What the fields of a request say.
 #[derive(Default)]
 struct Facts<'a> {
-    options: Options<'a>,
+    options: Options,
     length: Option<u64>,
     is_chunked: bool,
     has_host: bool,
@@ -55,22 +55,27 @@ impl RequestHead {
     /// The request must reach no server, and its connection must end.
     pub fn parse(input: &[u8], origin: &Origin) -> Result<Option<(Self, usize)>, Invalid> {
         let input = truncate(input, HEAD_MAX);
-        match Self::parse_as(input, input, origin) {
+        let parse = |text: &[u8]| {
+            with_room(text, HEAD_MAX, |fields| {
+                Self::parse_as(fields, text, input, origin)
+            })
+        };
+        match parse(input) {
             // httparse demands UTF-8 in a target, but some clients send other encodings.
-            Err(Invalid::Malformed) => Self::parse_as(&mask_first_line(input), input, origin),
+            Err(Invalid::Malformed) => parse(&mask_first_line(input)),
             result => result,
         }
     }
 
     /// Parses `input`, but copies the target from the same place in `original`.
-    fn parse_as(
-        input: &[u8],
+    fn parse_as<'a>(
+        fields: &mut [MaybeUninit<Header<'a>>],
+        input: &'a [u8],
         original: &[u8],
         origin: &Origin,
     ) -> Result<Option<(Self, usize)>, Invalid> {
-        let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
         let mut parsed = httparse::Request::new(&mut []);
-        let status = parsed.parse_with_uninit_headers(input, &mut fields)?;
+        let status = parsed.parse_with_uninit_headers(input, fields)?;
         let (Some(length), Some(method), Some(path)) = (
             head_length(status, input.len(), HEAD_MAX)?,
             parsed.method,
@@ -328,15 +333,12 @@ mod tests {
         assert_eq!(head(HEAD_MAX, "\n\n"), None);
         assert_eq!(head(HEAD_MAX + 1, "\n\n"), Some(Invalid::TooLarge));
         assert_eq!(head(HEAD_MAX + 2, "\0"), Some(Invalid::TooLarge));
-        for (count, error) in [
-            (FIELDS_MAX, None),
-            (FIELDS_MAX + 1, Some(Invalid::TooLarge)),
-        ] {
-            assert_eq!(
-                forward(&vec!["a: b"; count].join("|"), ForwardedFor::Off).err(),
-                error
-            );
-        }
+    }
+
+    #[test]
+    fn only_the_size_of_a_head_limits_its_fields() {
+        let fields = vec!["a: b"; 10_000].join("|");
+        assert_eq!(forward(&fields, ForwardedFor::Off), Ok(fields));
     }
 
     #[test]

@@ -46,6 +46,22 @@ fn targets_and_names_pass_as_they_arrive_also_in_pieces() {
 }
 
 #[test]
+fn thousands_of_headers_pass_in_both_directions() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    let cookies = |count| String::from_iter((0..count).map(|it| format!("cookie: c{it}=1\r\n")));
+    let request = format!("GET / HTTP/1.1\r\nhost: a\r\n{}\r\n", cookies(3_000));
+    let client = ask(&agent, &request);
+    let (_, server, received) = receive(&servers);
+    assert_eq!(received, request);
+    let answer = format!(
+        "HTTP/1.1 200 OK\r\n{}content-length: 0\r\n\r\n",
+        cookies(6_000)
+    );
+    send(&server, &answer);
+    expect_text(&client, &answer);
+}
+
+#[test]
 fn early_hints_and_the_trailer_of_a_failed_export_reach_the_client() {
     let (servers, agent) = cluster::<1>(TO_LEADER);
     let client = ask(&agent, GET);
@@ -278,7 +294,7 @@ fn bad_input_reaches_no_server() {
         (with("a b: c"), 400),
         (with("transfer-encoding: chunked") + "zz\r\n", 400),
         (with(&format!("a: {}", "b".repeat(70_000))), 431),
-        (with(&["a: b"; 100].join("\r\n")), 431),
+        (with(&["a: b"; 11_000].join("\r\n")), 431),
     ] {
         expect_status(&ask(&agent, &request), status);
     }
