@@ -23,6 +23,8 @@ pub(crate) enum Failure {
     Unavailable,
     /// The connection has ended before the answer began.
     Closed,
+    /// The answer is no valid HTTP. Its connection may have been out of step, so it is repeated like `Closed`.
+    Invalid,
     /// The server is DOWN, or its connections were reset, and it has not answered.
     Lost,
     /// `answer_timeout` has expired.
@@ -38,10 +40,16 @@ impl Failure {
         )
     }
 
+    /// Returns true if the connection has ended without a usable answer.
+    pub(crate) const fn breaks_connection(self) -> bool {
+        matches!(self, Self::Closed | Self::Invalid)
+    }
+
     /// Returns the error for a client whose request is not sent again.
     pub(super) const fn to_error(self) -> OwnError {
         match self {
             Self::Closed => OwnError::CLOSED,
+            Self::Invalid => OwnError::INVALID_ANSWER,
             Self::NoHttp2 => OwnError::NO_HTTP2,
             Self::Unprocessed => OwnError::UNPROCESSED,
             Self::TimedOut => OwnError::TIMED_OUT,
@@ -56,7 +64,7 @@ pub(crate) struct History {
     pub(crate) kind: Kind,
     /// How often it may still be sent again. 0 if there is no copy of its body.
     pub(crate) repeats_left: u8,
-    /// True if an earlier attempt has ended with [`Failure::Closed`].
+    /// True if an earlier attempt has ended with a failure that [`Failure::breaks_connection`].
     pub(crate) was_closed: bool,
     /// True if the [`Budget`] allows a repeat.
     pub(crate) has_budget: bool,
@@ -88,8 +96,8 @@ pub(crate) const fn decide(failure: Failure, history: History) -> Step {
         (Failure::Unavailable, _) if !history.has_budget => Step::GiveUp,
         (Failure::Unavailable, _) if history.repeats_left == 1 => Step::Leader,
         // A read that kills its server must not kill them all.
-        (Failure::Closed, _) if history.was_closed => Step::GiveUp,
-        (Failure::Closed, _) => Step::NewConnection,
+        (Failure::Closed | Failure::Invalid, _) if history.was_closed => Step::GiveUp,
+        (Failure::Closed | Failure::Invalid, _) => Step::NewConnection,
         (Failure::Unavailable | Failure::Lost, _) => Step::OtherServer,
     }
 }
@@ -192,6 +200,7 @@ mod tests {
             let steps = [Unsent, Refused, Unavailable, Closed, Lost, TimedOut]
                 .map(|it| decide(it, history));
             assert_eq!(steps, expected, "{history:?}");
+            assert_eq!(decide(Failure::Invalid, history), decide(Closed, history));
             let expected = match history.repeats_left {
                 0 => [GiveUp; 2],
                 _ => [OtherServer, NewConnection],

@@ -158,8 +158,10 @@ impl Search {
         let soon = deadline.min(now + RECONNECT_TIME);
         match failure {
             // The server may be dying, and a read has only one such repeat.
-            Failure::Closed if now < deadline => Next::AwaitCheck(soon),
-            Failure::Closed | Failure::Unprocessed => self.start_over(servers, now),
+            Failure::Closed | Failure::Invalid if now < deadline => Next::AwaitCheck(soon),
+            Failure::Closed | Failure::Invalid | Failure::Unprocessed => {
+                self.start_over(servers, now)
+            }
             // Without roles, no election can change the answer.
             _ if now >= deadline || self.has_answer && !self.rules.has_roles => {
                 Next::GiveUp(OwnError::NO_SERVER)
@@ -170,7 +172,7 @@ impl Search {
 
     pub(crate) fn after_check<S: Servers>(&mut self, servers: &S, now: Instant) -> Next<S::Lease> {
         match self.failed {
-            Some((failure, deadline)) if now >= deadline && failure != Failure::Closed => {
+            Some((failure, deadline)) if now >= deadline && !failure.breaks_connection() => {
                 Next::GiveUp(OwnError::NO_SERVER)
             }
             _ => self.start_over(servers, now),
@@ -215,7 +217,7 @@ impl Search {
             Step::Leader | Step::OtherServer | Step::NewConnection => {}
         }
         self.repeats += u8::from(failure != Failure::Unsent);
-        self.was_closed |= failure == Failure::Closed;
+        self.was_closed |= failure.breaks_connection();
         self.has_answer |= attempt.has_answer;
         self.tried.push(attempt.server);
         let deadline = self

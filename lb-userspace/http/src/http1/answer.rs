@@ -45,7 +45,9 @@ impl Answer {
         let mut has_ended = false;
         loop {
             let (mut body, mut data) = (self.head.body.without_framing(), Vec::new());
-            let used = body.pass(&self.input, &mut data).or(Err(Failure::Closed))?;
+            let used = body
+                .pass(&self.input, &mut data)
+                .or(Err(Failure::Invalid))?;
             if has_ended {
                 body.pass_end(&mut data).or(Err(Failure::Closed))?;
             }

@@ -222,7 +222,6 @@ impl Exchange<'_, '_> {
         server: &Socket,
         input: &mut Vec<u8>,
     ) -> Poll<Result<AnswerHead, NoHead>> {
-        let closed = || NoHead::Server(Failure::Closed);
         loop {
             self.upload
                 .drive(context, self.client, server, self.request)
@@ -230,12 +229,15 @@ impl Exchange<'_, '_> {
             ready!(self.client.poll_flush(context, false)).or(Err(NoHead::Client))?;
             let limit = self.client.read_limit().min(FIRST_READ);
             let length = ready!(server.poll_append(context, limit, input));
-            let mut new = length.ok().filter(|&it| it > 0).ok_or_else(closed)?;
+            let mut new = length
+                .ok()
+                .filter(|&it| it > 0)
+                .ok_or(NoHead::Server(Failure::Closed))?;
             self.request.count_received(new);
             while new > 0
                 && is_worth_parsing(input, new, ANSWER_HEAD_MAX)
-                && let Some((mut head, length)) =
-                    AnswerHead::parse(input, &self.upload.head).map_err(|_| closed())?
+                && let Some((mut head, length)) = AnswerHead::parse(input, &self.upload.head)
+                    .or(Err(NoHead::Server(Failure::Invalid)))?
             {
                 consume(input, length);
                 if !head.status.is_informational() || head.is_switch {

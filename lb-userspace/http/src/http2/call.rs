@@ -187,6 +187,9 @@ impl<'a> Call<'a> {
         // h2 only reports a server's GOAWAY to the streams beyond it (RFC 9113, 8.7).
         match error.is_remote() && (error.is_go_away() || is_refused) {
             true => Failure::Unprocessed,
+            false if error.is_library() && error.reason() == Some(Reason::PROTOCOL_ERROR) => {
+                Failure::Invalid
+            }
             false => Failure::Closed,
         }
     }

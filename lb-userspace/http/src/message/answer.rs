@@ -88,6 +88,10 @@ impl AnswerHead {
         let has_length = !has_body || facts.length.is_some() && !has_codings;
         let ends_with_connection = !has_length && !facts.is_chunked;
         let has_two_framings = has_codings && facts.length.is_some();
+        // A server that means the length keeps its connection open, and the answer would never end.
+        if has_two_framings && ends_with_connection {
+            return Err(Invalid::Malformed);
+        }
         // If the server sent this body later, it would look like the answer to the next request.
         let announces_forbidden_body =
             status == StatusCode::NO_CONTENT && (has_codings || facts.length > Some(0));
@@ -404,6 +408,7 @@ mod tests {
         for answer in [
             "HTTP/1.1 200 -|content-length: 2|content-length: 3||ok!",
             "HTTP/1.1 200 -|transfer-encoding: chunked, gzip||",
+            "HTTP/1.1 200 -|transfer-encoding: identity|content-length: 2||ok",
             "HTTP/1.1 200 -|transfer-encoding: chunked|transfer-encoding: chunked||0||",
             "HTTP/1.1 200 -|transfer-encoding: chunked,||0||",
             "HTTP/1.1 200 -|transfer-encoding: é, chunked||0||",

@@ -85,7 +85,12 @@ impl OwnError {
     pub(crate) const CLOSED: Self = Self::new(
         StatusCode::BAD_GATEWAY,
         "connection_terminated",
-        "the server's connection ended without a valid answer",
+        "the server's connection ended without an answer",
+    );
+    pub(crate) const INVALID_ANSWER: Self = Self::new(
+        StatusCode::BAD_GATEWAY,
+        "http_protocol_error",
+        "the server's answer is not valid HTTP, its length has two readings, or its head has more than 128 KiB",
     );
     pub(crate) const NO_ANSWER: Self = Self::new(
         StatusCode::GATEWAY_TIMEOUT,

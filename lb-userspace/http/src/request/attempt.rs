@@ -223,7 +223,7 @@ impl Attempt<'_> {
         });
         self.request.count_server_time();
         // The repeat of a read may wait for this check.
-        if failure == Failure::Closed && self.request.kind == Kind::Read {
+        if failure.breaks_connection() && self.request.kind == Kind::Read {
             self.report(ClientFailure::TurnedAway);
         }
         failure.into()

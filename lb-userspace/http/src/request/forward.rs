@@ -120,11 +120,10 @@ async fn make_attempts<S: Sender>(
                 };
                 continue;
             }
-            Outcome::Failed(Failure::Closed | Failure::Lost | Failure::TimedOut, _)
-                if !request.may_be_applied() && sender.is_repeatable() =>
-            {
-                (Failure::Unsent, None)
-            }
+            Outcome::Failed(
+                Failure::Closed | Failure::Invalid | Failure::Lost | Failure::TimedOut,
+                _,
+            ) if !request.may_be_applied() && sender.is_repeatable() => (Failure::Unsent, None),
             Outcome::Failed(failure, answer) => (failure, answer),
         };
         let failed = Failed {

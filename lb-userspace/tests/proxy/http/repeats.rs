@@ -254,3 +254,20 @@ fn a_fin_behind_an_unread_body_leaves_that_body_incomplete() {
     servers[0].set_role(LEADER);
     assert!(try_read(&servers[0].accept()).is_err());
 }
+
+#[test]
+fn an_invalid_answer_is_named_at_once() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    for answer in [
+        "220 mail.example ESMTP\r\n",
+        "HTTP/1.1 200 OK\r\ncache status: miss\r\n\r\n",
+        "HTTP/1.1 200 OK\r\ntransfer-encoding: identity\r\ncontent-length: 2\r\n\r\nok",
+    ] {
+        let client = ask(&agent, PUT);
+        let (_, server, _) = receive(&servers);
+        send(&server, answer);
+        let error = expect_status(&client, 502);
+        assert!(error.contains("error=http_protocol_error"), "{error}");
+        assert!(error.contains("may have been applied"), "{error}");
+    }
+}
