@@ -141,6 +141,9 @@ impl<'a> Upload<'a> {
         request: &Request<'_>,
     ) -> Result<(), Invalid> {
         while !self.is_rejected && !self.is_complete() {
+            if !self.is_invited && self.has_sent_early(context, client) {
+                (self.is_invited, self.timer) = (true, None);
+            }
             if !self.is_invited {
                 let timer = self
                     .timer
@@ -176,6 +179,18 @@ impl<'a> Upload<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns true if the client has not waited for the invitation, and its body need not wait either. A body
+    /// that is too large for a copy does, because it could not be repeated after a refusal.
+    fn has_sent_early(&self, context: &mut Context<'_>, client: &mut Client<'_>) -> bool {
+        let limit = client.read_limit();
+        self.head.body.least_length() <= COPY_MAX
+            && (!client.input.is_empty()
+                || client
+                    .socket
+                    .poll_append(context, limit, client.input)
+                    .is_ready())
     }
 
     /// Takes what has arrived of the body. Returns false if the client has sent nothing new.

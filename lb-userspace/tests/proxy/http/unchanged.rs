@@ -181,6 +181,16 @@ fn the_server_decides_whether_a_body_continues() {
 }
 
 #[test]
+fn a_body_that_has_arrived_does_not_wait_for_an_invitation() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    let request = PUT.replace("host: a", "host: a\r\nexpect: 100-continue");
+    let client = ask(&agent, &request);
+    reply(&servers, OK);
+    // After its wait, `lb` would have sent 100 itself.
+    expect_status(&client, 200);
+}
+
+#[test]
 fn an_early_answer_reaches_a_client_that_first_sends_its_whole_body() {
     let (servers, agent) = cluster::<1>(TO_LEADER);
     let client = connect(agent.address());
