@@ -194,7 +194,8 @@ pub enum ClientFailure {
     Refused,
     /// The client retransmitted its SYN because the server had not answered.
     Unanswered,
-    /// The server has answered a request with a refusal, or with the status 503. This only starts a check.
+    /// The server has answered a request with a refusal or with the status 503, or it is slow in a
+    /// handshake after that of TCP. This only starts a check.
     TurnedAway,
 }
 

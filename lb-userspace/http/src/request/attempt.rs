@@ -1,5 +1,6 @@
 //! The steps of an attempt that both versions of HTTP share.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -40,6 +41,8 @@ pub(crate) struct Attempt<'a> {
     pub(crate) peer: Peer,
     pub(crate) may_repeat: bool,
     pub(crate) needs_new_connection: bool,
+    /// True while the server has not answered its SYN.
+    pub(super) is_unanswered: Cell<bool>,
     pub(super) fresh: Option<&'a FreshRead>,
     /// Selects the server for the next attempt. Returns false if no other one is available now.
     pub(super) select_other: &'a dyn Fn() -> bool,
@@ -83,7 +86,15 @@ impl Attempt<'_> {
             header.as_ref().map_or(&[][..], Header::as_bytes),
             settings.tls.servers.as_ref(),
         );
-        ServerSocket::connect(&session.thread.shared, self.peer, header, tls, version).await
+        ServerSocket::connect(
+            &session.thread.shared,
+            self.peer,
+            header,
+            tls,
+            version,
+            &self.is_unanswered,
+        )
+        .await
     }
 
     /// Returns the connection that `open` makes, and the time that this has taken.
@@ -136,7 +147,11 @@ impl Attempt<'_> {
             if let Ok(result) = timeout(HANDSHAKE_TIME, step).await {
                 return result;
             }
-            self.report(ClientFailure::Unanswered);
+            // A server that is only busy owes the handshake of TLS or its settings, and no firewall is to blame.
+            self.report(match self.is_unanswered.get() {
+                true => ClientFailure::Unanswered,
+                false => ClientFailure::TurnedAway,
+            });
             if started.elapsed() >= CONNECT_TIMEOUT || (self.select_other)() {
                 return None;
             }

@@ -95,6 +95,7 @@ async fn make_attempts<S: Sender>(
             peer: Peer::new(server, request.settings.tls.servers.as_deref()),
             may_repeat: search.may_repeat(),
             needs_new_connection: search.needs_new_connection(),
+            is_unanswered: Cell::new(false),
             fresh,
             select_other: &select_other,
             select_follower: &select_follower,

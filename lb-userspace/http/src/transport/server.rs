@@ -1,5 +1,6 @@
 //! A connection to a server.
 
+use std::cell::Cell;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -67,12 +68,14 @@ pub(crate) struct ServerSocket {
 
 impl ServerSocket {
     /// Connects, and sends `header` first. With `tls`, then makes the handshake for this `version`.
+    /// `is_unanswered` is true while the server has not answered the SYN.
     pub(crate) async fn connect(
         shared: &Shared,
         peer: Peer,
         header: &[u8],
         tls: Option<&Arc<Servers>>,
         version: Alpn,
+        is_unanswered: &Cell<bool>,
     ) -> Result<Box<Self>, ConnectError> {
         let server = peer.address;
         if tls.is_some_and(|it| it.is_paused(server)) {
@@ -81,7 +84,10 @@ impl ServerSocket {
         let descriptor = shared
             .reserve_descriptor()
             .ok_or(ConnectError::NoDescriptor)?;
-        let (socket, source) = open(server, header).await.map_err(|error| {
+        is_unanswered.set(true);
+        let opened = open(server, header).await;
+        is_unanswered.set(false);
+        let (socket, source) = opened.map_err(|error| {
             debug!(%server, %error, "cannot connect to a server for a request");
             match error.kind() {
                 ErrorKind::ConnectionRefused

@@ -64,3 +64,21 @@ fn the_log_has_the_ids_and_the_named_headers_of_a_call() {
         assert_eq!(line["headers"], headers);
     });
 }
+
+#[test]
+fn a_server_that_owes_its_settings_has_answered_the_syn() {
+    let (servers, agent) = cluster::<1>(TO_LEADER);
+    let file = std::fs::read_to_string(agent.path("lb.toml")).unwrap();
+    // The circuit shows at once whether a connection counts as failed.
+    let observe = "observe = 'layer4', error_limit = 1, open_time = '5m', rise = 1";
+    agent.write_file(&file.replace("rise = 1", observe));
+    agent.lb(&["reload"]);
+    run(async {
+        let client = Client::new(&agent).await;
+        let _response = client.call(WRITE);
+        let _busy = servers[0].accept();
+        sleep(Duration::from_millis(2500)).await;
+        let status = agent.query::<lb_api::Status>("status");
+        assert_eq!(status.pools[0].servers[0].state, lb_api::ServerState::Up);
+    });
+}
