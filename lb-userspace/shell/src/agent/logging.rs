@@ -18,7 +18,11 @@ pub enum Format {
     Json,
 }
 
-/// Starts the log on standard error with this `level`, unless `RUST_LOG` sets a level.
+/// The start of the names of this program's crates.
+const OWN_CRATES: &str = "lb";
+
+/// Starts the log on standard error with this `level`, unless `RUST_LOG` sets a level. Only `RUST_LOG`
+/// shows the lines of libraries, which have no limit: h2 writes one for each stray frame of a client.
 ///
 /// # Errors
 /// The thread for the log cannot be started.
@@ -28,9 +32,10 @@ pub fn start_log(format: Format, level: LevelFilter) -> io::Result<()> {
     // Check the directives here, because the parser would print errors to standard error.
     let (known, unknown): (Vec<&str>, Vec<&str>) =
         parts.partition(|part| part.parse::<Directive>().is_ok());
-    let filter = EnvFilter::builder()
-        .with_default_directive(level.into())
-        .parse_lossy(known.join(","));
+    let filter = EnvFilter::builder().parse_lossy(match known.is_empty() {
+        true => format!("{OWN_CRATES}={level}"),
+        false => known.join(","),
+    });
     let lines = log::start()?;
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)

@@ -82,3 +82,26 @@ fn a_server_that_owes_its_settings_has_answered_the_syn() {
         assert_eq!(status.pools[0].servers[0].state, lb_api::ServerState::Up);
     });
 }
+
+#[test]
+fn stray_frames_do_not_fill_the_log() {
+    let (_servers, agent) = cluster::<1>(TO_LEADER);
+    let ping = |flags, payload| format!("\0\0\x08\x06{flags}\0\0\0\0{payload}");
+    let preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let stray = ping('\x01', "unwanted").repeat(200);
+    let client = ask(
+        &agent,
+        &format!("{preface}{stray}{}", ping('\0', "the last")),
+    );
+    let (mut received, mut byte) = (Vec::new(), [0]);
+    while !received.ends_with(b"the last") {
+        (&client).read_exact(&mut byte).unwrap();
+        received.extend(byte);
+    }
+    // The log keeps the order of its lines.
+    agent.lb(&["drain", "p/n1"]);
+    let log = wait_for("the next line", || {
+        Some(agent.log()).filter(|it| it.contains("DRAIN"))
+    });
+    assert!(log.lines().count() < 50, "{log}");
+}
