@@ -199,6 +199,8 @@ fn all_views_count_the_requests_of_one_service() {
     for line in [
         r#"lb_service_requests_total{service="s"} 4"#,
         r#"lb_service_responses_total{service="s",code="5xx"} 1"#,
+        r#"lb_service_request_failures_total{service="s"} 1"#,
+        r#"lb_target_request_failures_total{service="s",server="n1"} 1"#,
         r#"lb_service_client_connections{service="s"} 1"#,
         r#"lb_service_read_targets{service="s"} 1"#,
         r#"lb_target_request_repeats_total{service="s",server="n2"} 1"#,

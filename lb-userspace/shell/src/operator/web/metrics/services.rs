@@ -126,6 +126,11 @@ pub(super) fn write_requests(response: &mut Response, stats: &Stats) {
         "Requests that lb has answered itself, with an error.",
         |requests| integer(requests.errors),
     );
+    group.counter(
+        "lb_service_request_failures_total",
+        "Requests that have failed with a status from 500 up, also in the trailers of gRPC.",
+        |requests| integer(requests.failed),
+    );
     let answers = services.flat_map(|([service], requests)| {
         let labels = RequestCounts::CLASSES.map(|class| [service, class]);
         labels.into_iter().zip(requests.answers())

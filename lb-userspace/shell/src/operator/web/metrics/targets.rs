@@ -157,6 +157,11 @@ impl TargetTotals {
             "Requests that the server has not answered.",
             |requests| integer(requests.errors),
         );
+        group.counter(
+            "lb_target_request_failures_total",
+            "Requests that have failed at the server, including those that a repeat has hidden. A refusal is no failure.",
+            |requests| integer(requests.failed),
+        );
         let answers = targets.flat_map(|([service, server], requests)| {
             let labels = RequestCounts::CLASSES.map(|class| [service, server, class]);
             labels.into_iter().zip(requests.answers())
