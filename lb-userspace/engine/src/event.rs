@@ -593,6 +593,8 @@ pub struct RoleReport {
     pub is_in_maintenance: bool,
     /// True if it says that it runs as a replica, even if it refuses reads because of its lag.
     pub runs_as_replica: bool,
+    /// True if it replicates, and an operator has told it to refuse reads.
+    pub is_withdrawn: bool,
     /// If the reported term is not a number, the beginning of the reported text.
     pub unreadable_term: Option<String>,
     /// The leader that it follows, usually a node ID.

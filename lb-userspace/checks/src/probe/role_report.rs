@@ -41,6 +41,13 @@ pub fn parse(
     let term = term_text.as_deref().and_then(term::parse);
     let position = (check.position.as_ref())
         .and_then(|extractor| term::parse(&extractor.extract_number(answer)?));
+    let is_disconnected = (check.disconnected.as_ref()).is_some_and(|it| it.matches(answer));
+    // A former primary that starts has the same role, but not yet this state.
+    let runs_as_replica = check.evidence == Evidence::Lock
+        && answer.field("role").is_some_and(|role| role == "replica")
+        && answer
+            .field("state")
+            .is_some_and(|state| state == "running");
     RoleReport {
         role,
         term,
@@ -48,17 +55,18 @@ pub fn parse(
         may_follow: false,
         is_error: false,
         fails_check_path: false,
-        is_disconnected: (check.disconnected.as_ref())
-            .is_some_and(|condition| condition.matches(answer)),
+        is_disconnected,
         // Patroni has this field after `patronictl pause`.
         is_in_maintenance: check.evidence == Evidence::Lock
             && answer.field("pause") == Some(&Value::Bool(true)),
-        // A former primary that starts has the same role, but not yet this state.
-        runs_as_replica: check.evidence == Evidence::Lock
-            && answer.field("role").is_some_and(|role| role == "replica")
+        runs_as_replica,
+        // Patroni's tag.
+        is_withdrawn: runs_as_replica
+            && !is_disconnected
             && answer
-                .field("state")
-                .is_some_and(|state| state == "running"),
+                .field("tags")
+                .and_then(|tags| tags.get("noloadbalance"))
+                .is_some_and(|it| it != false),
         unreadable_term: term_text
             .filter(|_| term.is_none())
             .map(|text| peer.excerpt(&text)),

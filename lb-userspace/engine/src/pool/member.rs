@@ -439,6 +439,7 @@ impl Member {
     pub fn state(&self) -> ServerState {
         match (self.admin(), self.usability()) {
             (AdminState::Maint, _) => ServerState::Maint,
+            (_, Usability::Down) if self.is_withdrawn() => ServerState::Maint,
             (_, Usability::Down | Usability::Unchecked) => ServerState::Down,
             (_, Usability::Maint) => ServerState::Maint,
             // Scripts for HAProxy wait for UP after they have enabled a server, whatever its weight.
@@ -454,6 +455,15 @@ impl Member {
             (_, Usability::Up) if self.server.is_leaving => ServerState::Drain,
             (_, Usability::Up) => ServerState::Up,
         }
+    }
+
+    /// Returns true if its checks only fail because an operator has told it to refuse reads.
+    fn is_withdrawn(&self) -> bool {
+        let last = self.last_check.as_ref().map(|(report, _)| report);
+        self.verdict.usability != Usability::Down
+            && last.is_some_and(|it| {
+                !it.outcome.passed() && it.role.as_ref().is_some_and(|role| role.is_withdrawn)
+            })
     }
 
     /// Returns the action that sets the interval of its checks.
@@ -499,6 +509,7 @@ impl Member {
             _ if self.server.admin != AdminState::Ready && state != ServerState::Down => {
                 ("", "set by an operator".to_owned())
             }
+            _ if self.is_withdrawn() => ("", "it has the tag noloadbalance".to_owned()),
             (_, OperationalState::Down(why)) => ("", format!("its agent reports {why}")),
             _ if self.server.is_leaving && state == ServerState::Drain => ("", LEAVING.to_owned()),
             _ if self.circuit.is_tripped() => ("", "too many client connections failed".to_owned()),

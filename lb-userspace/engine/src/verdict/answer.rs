@@ -116,6 +116,7 @@ impl Answer {
                 report.is_error,
                 report.is_disconnected,
                 report.runs_as_replica,
+                report.is_withdrawn,
                 ids,
             )
         }

@@ -170,6 +170,38 @@ fn a_patroni_that_refuses_reads_can_still_run_as_a_replica() {
 }
 
 #[test]
+fn only_a_working_replica_with_the_tag_noloadbalance_is_withdrawn() {
+    for (state, replication, tags, expected) in [
+        (
+            "running",
+            "replication_state",
+            json!({ "noloadbalance": true }),
+            true,
+        ),
+        (
+            "running",
+            "replication_state",
+            json!({ "nofailover": true }),
+            false,
+        ),
+        ("running", "other", json!({ "noloadbalance": true }), false),
+        (
+            "stopped",
+            "replication_state",
+            json!({ "noloadbalance": true }),
+            false,
+        ),
+    ] {
+        let answer = json!({
+            "role": "replica", "state": state, replication: "streaming", "tags": tags,
+            "patroni": { "version": "4.1.0" },
+        });
+        let report = report_of("system = 'patroni'", answer.clone());
+        assert_eq!(report.role.unwrap().is_withdrawn, expected, "{answer}");
+    }
+}
+
+#[test]
 fn only_a_patroni_that_can_report_its_replication_is_disconnected() {
     for (role, version, state, is_disconnected) in [
         ("replica", "3.0.4", None, true),

@@ -165,3 +165,26 @@ fn writers_stay_on_a_former_leader_while_no_leader_fails() {
     let mut test = after_a_transfer(Some(ConnectionAction::Keep));
     assert!(!reset_targets(&test.fail(2, Refused)).contains(&n1));
 }
+
+#[test]
+fn a_withdrawn_replica_is_in_maintenance_until_it_fails() {
+    use lb_api::ServerState::{Down, Maint, Up};
+    let mut test = TestAgent::with_leader(clusters::config_with(lb_config::Evidence::Lock));
+    let state = |test: &TestAgent| test.agent.status(test.now).pools[0].servers[1].state;
+    for (is_withdrawn, expected) in [(true, Maint), (false, Down), (true, Maint)] {
+        for _ in 0..5 {
+            test.answer(2, NoRole(Some(5)), |report| {
+                report.role.as_mut().unwrap().is_withdrawn = is_withdrawn;
+            });
+            test.wait(INTERVAL);
+            test.check(1, Leader(Some(5)));
+            test.check(3, Replica(Some(5)));
+        }
+        assert_eq!((state(&test), test.targets(READ)), (expected, vec![3]));
+        assert_eq!(test.concerns().contains("n2"), expected == Down);
+    }
+    test.check(2, Refused);
+    assert_eq!(state(&test), Down);
+    (0..3).for_each(|_| drop(test.check(2, Replica(Some(5)))));
+    assert_eq!(state(&test), Up);
+}
