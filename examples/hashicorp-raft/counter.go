@@ -2,10 +2,12 @@
 package main
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"io"
 	"log"
+	"net"
 	"net/http"
 	"os"
 	"sync/atomic"
@@ -28,22 +30,22 @@ func (s snapshot) Persist(sink raft.SnapshotSink) error {
 }
 
 // Only one goroutine of the library changes the state.
-type counter struct{ state atomic.Value }
+type counter struct {
+	state atomic.Value
+	// How often a snapshot was older than the data.
+	rollbacks atomic.Uint64
+}
+
+// The key under which a connection has the rollbacks before it was opened.
+type earlierRollbacks struct{}
 
 func (c *counter) get() snapshot {
 	state, _ := c.state.Load().(snapshot)
 	return state
 }
 
-// The data never goes back, even if the library loads an old snapshot and repeats the log.
-func (c *counter) advance(next snapshot) {
-	if next.Position > c.get().Position {
-		c.state.Store(next)
-	}
-}
-
 func (c *counter) Apply(entry *raft.Log) interface{} {
-	c.advance(snapshot{entry.Index, c.get().Value + 1})
+	c.state.Store(snapshot{entry.Index, c.get().Value + 1})
 	return nil
 }
 
@@ -54,7 +56,11 @@ func (c *counter) Restore(source io.ReadCloser) error {
 	if err := json.NewDecoder(source).Decode(&state); err != nil {
 		return err
 	}
-	c.advance(state)
+	// An older snapshot must replace the data, too, or the nodes would differ after a backup was restored.
+	if state.Position < c.get().Position {
+		c.rollbacks.Add(1)
+	}
+	c.state.Store(state)
 	return nil
 }
 
@@ -111,7 +117,17 @@ func main() {
 				return
 			}
 		}
-		json.NewEncoder(out).Encode(map[string]interface{}{"node": own, "value": state.get().Value})
+		value := state.get().Value
+		// lb may have asked for the position before the data went back. After this, it asks again.
+		if request.Method == http.MethodGet && request.Context().Value(earlierRollbacks{}) != state.rollbacks.Load() {
+			out.Header().Set("Connection", "close")
+			http.Error(out, "a snapshot was restored", http.StatusServiceUnavailable)
+			return
+		}
+		json.NewEncoder(out).Encode(map[string]interface{}{"node": own, "value": value})
 	})
-	log.Fatal(http.ListenAndServe(own+":8081", nil))
+	server := http.Server{Addr: own + ":8081", ConnContext: func(parent context.Context, _ net.Conn) context.Context {
+		return context.WithValue(parent, earlierRollbacks{}, state.rollbacks.Load())
+	}}
+	log.Fatal(server.ListenAndServe())
 }

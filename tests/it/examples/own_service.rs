@@ -209,11 +209,13 @@ mod raft_programs {
             config.SnapshotInterval = 20 * time.Millisecond
             var members";
         replace_in(&directory.join("counter.go"), "var members", snapshots)?;
-        let mut go = Command::new("go");
-        go.args(["build", "counter.go"]).current_dir(directory);
-        go.envs([("GO111MODULE", "off"), ("GOPATH", "/usr/share/gocode")]);
-        let output = go.env("GOCACHE", directory.join("cache")).output()?;
-        ensure!(output.status.success(), "{output:?}");
+        for arguments in [["test", "."], ["build", "counter.go"]] {
+            let mut go = Command::new("go");
+            go.args(arguments).current_dir(directory);
+            go.envs([("GO111MODULE", "off"), ("GOPATH", "/usr/share/gocode")]);
+            let output = go.env("GOCACHE", directory.join("cache")).output()?;
+            ensure!(output.status.success(), "{output:?}");
+        }
         Ok(())
     }
 
