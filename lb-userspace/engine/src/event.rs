@@ -206,6 +206,8 @@ pub enum WatchReport {
     Role(RoleReport),
     /// The leader that a Sentinel names.
     SentinelLeader(SentinelLeader),
+    /// A Sentinel runs, but no longer publishes on this server, and does not tell `lb` which server leads.
+    SentinelWithholds,
     /// The connection works, but no Sentinel publishes on it. The pool does not require Sentinels.
     NoSentinel,
     /// The connection was lost or could not be opened, with the reason.

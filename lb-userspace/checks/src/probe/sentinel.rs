@@ -5,12 +5,15 @@
 //! is one line with these fields, separated by commas: address, port, ID and epoch of the Sentinel;
 //! name, address and port of the primary, and the epoch of its promotion.
 
+mod silent;
+
 use std::mem::{replace, take};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use lb_config::{CheckKind, Host, Pool, Sentinel};
 use lb_engine::{Event, SentinelLeader, WatchReport};
+use silent::Publishers;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -44,6 +47,8 @@ pub struct SentinelWatch {
     hosts: MemberHosts,
     /// The namespace of the pool's pods, if it is not that of the agent.
     namespace: Option<String>,
+    uses_tls: bool,
+    publishers: Publishers,
 }
 
 impl SentinelWatch {
@@ -68,17 +73,27 @@ impl SentinelWatch {
                 .kubernetes
                 .as_ref()
                 .and_then(|pods| pods.service.namespace.clone()),
+            uses_tls: pool.check.tls.is_some(),
+            publishers: Publishers::default(),
         })
     }
 
     /// Reports the primary until the receiver of the events is dropped.
     pub async fn run(self, name: ServerKey, events: mpsc::Sender<Event>) {
         let report_sender = ReportSender { name, events };
-        while let Err(why) = self.listen(&report_sender).await {
+        while let Err(why) = self.listen_and_ask(&report_sender).await {
             if !report_sender.send(WatchReport::Disconnected(why)).await {
                 return;
             }
             sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Like [`Self::listen`]. The silence of a Sentinel only means something while the subscription works.
+    async fn listen_and_ask(&self, report_sender: &ReportSender) -> Result<(), String> {
+        tokio::select! {
+            result = self.listen(report_sender) => result,
+            () = self.ask_silent(report_sender) => Ok(()),
         }
     }
 
@@ -145,6 +160,7 @@ impl SentinelWatch {
                     }
                     ParsedLine::OurPrimary(leader) => {
                         (last_message, has_sentinel) = (Instant::now(), true);
+                        self.publishers.add(&line, leader.term);
                         if !report_sender
                             .send(WatchReport::SentinelLeader(leader))
                             .await
@@ -182,10 +198,7 @@ impl SentinelWatch {
         let (Ok(port), Ok(term)) = (port.parse(), epoch.parse()) else {
             return Ok(ParsedLine::Nothing);
         };
-        let address = match address.parse::<IpAddr>() {
-            Ok(ip) => SocketAddr::new(ip, port),
-            Err(_) => self.resolve(address, port).await?,
-        };
+        let address = self.find_address(address, port).await?;
         let name = self.peer.excerpt(name);
         Ok(ParsedLine::OurPrimary(SentinelLeader {
             name,
@@ -194,7 +207,11 @@ impl SentinelWatch {
         }))
     }
 
-    async fn resolve(&self, name: &str, port: u16) -> Result<SocketAddr, String> {
+    /// Returns the address for an IP address or a host name.
+    async fn find_address(&self, name: &str, port: u16) -> Result<SocketAddr, String> {
+        if let Ok(ip) = name.parse::<IpAddr>() {
+            return Ok(SocketAddr::new(ip, port));
+        }
         // In its own namespace, `redis-0.redis` is the name of a pod.
         let host = match &self.namespace {
             Some(namespace) if name.matches('.').count() == 1 => format!("{name}.{namespace}.svc"),
@@ -245,6 +262,8 @@ mod tests {
             sentinel: Sentinel::Named("cache".to_owned()),
             hosts: MemberHosts::new(resolver),
             namespace: Some("shop".to_owned()),
+            uses_tls: false,
+            publishers: Publishers::default(),
         };
         let id = "953ae6a589449c13ddefaee3538d356d287f509b";
         let our_primary = |leader: &str, term| {

@@ -88,6 +88,8 @@ pub struct Member {
     pub(crate) verdict: Verdict,
     /// True if its last passed check has only met `last_resort`.
     pub(crate) is_last_resort: bool,
+    /// The time of the last [`WatchReport::SentinelWithholds`](crate::WatchReport::SentinelWithholds).
+    pub(super) lost_sentinel_at: Option<Instant>,
     /// Since when another server would be a better writer, in a pool without roles.
     impaired_since: Option<Instant>,
     /// The last check at which it [was demoted](Self::is_demoted).
@@ -159,6 +161,7 @@ impl Member {
             is_left_behind: false,
             verdict: Verdict::NONE,
             is_last_resort: false,
+            lost_sentinel_at: None,
             impaired_since: None,
             last_demoted: None,
             shares_login_failure: false,

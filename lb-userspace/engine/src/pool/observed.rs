@@ -244,6 +244,12 @@ impl Pool {
         match report {
             WatchReport::Role(role) => self.record_watched_role(now, index, role),
             WatchReport::SentinelLeader(leader) => self.record_sentinel(now, index, Some(leader)),
+            WatchReport::SentinelWithholds => {
+                let mut actions = Vec::new();
+                self.members[index].lost_sentinel_at = Some(now);
+                self.update_leader(now, None, &mut actions);
+                actions
+            }
             WatchReport::NoSentinel => self.record_sentinel(now, index, None),
             WatchReport::Disconnected(reason) => self.record_lost_watch(now, index, reason),
         }

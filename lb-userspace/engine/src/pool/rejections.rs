@@ -11,6 +11,14 @@ use crate::event::{CheckReport, Outcome, Role};
 use crate::server::health::Phase;
 use crate::verdict::answer::Answer;
 
+impl Member {
+    /// Returns true if its last check has passed, or has reported a role.
+    pub(super) fn has_answered(&self) -> bool {
+        let last = self.last_check.as_ref();
+        last.is_some_and(|(report, _)| report.role.is_some() || report.outcome.passed())
+    }
+}
+
 impl Pool {
     /// Records that a server has turned a check away. It keeps its state and its role. If it has been
     /// gone, it gets back what it had, because no check could ever do that.
@@ -72,10 +80,8 @@ impl Pool {
             && !self.has_answering_server()
     }
 
-    /// Returns true if the last check of a server has passed, or has reported a role.
     pub(super) fn has_answering_server(&self) -> bool {
-        self.last_checks()
-            .any(|report| report.role.is_some() || report.outcome.passed())
+        self.members.iter().any(Member::has_answered)
     }
 
     fn last_checks(&self) -> impl Iterator<Item = &CheckReport> {

@@ -11,7 +11,7 @@ use crate::action::{Action, Notice, ProblemSource};
 use crate::event::Outcome;
 use crate::verdict::{Reason, SETTLE_TIME};
 
-/// A time in which no check has shown a role. It begins with a rejected login. A timeout or a restart
+/// A time in which no check could show a failover. It begins with a rejected login. A timeout or a restart
 /// in between does not interrupt it, because a failover is no easier to see then.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unchecked {
@@ -102,6 +102,19 @@ impl Pool {
         }
     }
 
+    /// Returns true if only the leader answers, and a Sentinel that cannot be asked has lost it. That
+    /// Sentinel would announce a successor on the other servers.
+    fn may_hide_failover(&self, now: Instant) -> bool {
+        let mut answering = self.members.iter().filter(|member| member.has_answered());
+        let (Some(only), None) = (answering.next(), answering.next()) else {
+            return false;
+        };
+        self.record.leader.as_ref() == Some(&only.server.name)
+            && only
+                .lost_sentinel_at
+                .is_some_and(|at| now < at + SETTLE_TIME)
+    }
+
     fn next_unchecked(
         &self,
         now: Instant,
@@ -109,7 +122,8 @@ impl Pool {
         is_rejected: bool,
     ) -> Option<Unchecked> {
         let expired = self.unchecked.filter(|it| now >= it.since + timeout);
-        if self.has_answering_server() || self.has_peer_with_leader() {
+        let can_check = self.has_answering_server() || self.has_peer_with_leader();
+        if can_check && !self.may_hide_failover(now) {
             // The replaced leader may be the first to accept the new password. Its successor and the
             // Sentinels need a moment to be heard.
             let awaits_sentinels =

@@ -52,6 +52,51 @@ pub async fn query(wire: &mut Wire, query: &str) -> Result<QueryResult, Error> {
     }))
 }
 
+/// What a Sentinel says about a primary.
+#[derive(Debug)]
+pub enum SentinelAnswer {
+    /// The host and the port of the primary, and the epoch of its promotion.
+    Primary(String, u16, u64),
+    /// It needs a password or TLS, or is full.
+    Withheld,
+    /// It is another Sentinel, is older than Redis 6.2, or no longer monitors this primary.
+    Unrelated,
+}
+
+/// Asks the Sentinel with this `id` for the primary with this `name`, without a login.
+pub async fn ask_sentinel(stream: TcpStream, id: &str, name: &str) -> SentinelAnswer {
+    let mut wire: Wire = Wire::new(Box::new(stream));
+    let mut replies = Vec::new();
+    // During a failover, MASTER has the new epoch with the old address. The other command has the new
+    // address from the same moment on, so it must come later.
+    for words in [
+        &["MYID"][..],
+        &["MASTER", name],
+        &["GET-MASTER-ADDR-BY-NAME", name],
+    ] {
+        wire.send(&command(["SENTINEL"].iter().chain(words).copied()))
+            .await;
+        match receive(&mut wire).await {
+            Ok(frame) => replies.push(to_json(frame)),
+            Err(Error::Server(_)) => return SentinelAnswer::Unrelated,
+            Err(_) => return SentinelAnswer::Withheld,
+        }
+    }
+    let read = || {
+        let (fields, _) = replies[1].as_array()?.as_chunks();
+        let [_, epoch] = fields.iter().find(|[name, _]| name == "config-epoch")?;
+        let (host, port) = (replies[2][0].as_str()?, replies[2][1].as_str()?);
+        Some(SentinelAnswer::Primary(
+            host.to_owned(),
+            port.parse().ok()?,
+            epoch.as_str()?.parse().ok()?,
+        ))
+    };
+    read()
+        .filter(|_| replies[0] == id)
+        .unwrap_or(SentinelAnswer::Unrelated)
+}
+
 fn command<'a>(words: impl Iterator<Item = &'a str>) -> Vec<u8> {
     let frame = Frame::Array(words.map(|word| Frame::BulkString(word.into())).collect());
     let mut bytes = vec![0; frame.encode_len(false)];

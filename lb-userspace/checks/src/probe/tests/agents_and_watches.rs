@@ -287,3 +287,61 @@ async fn each_message_about_the_primary_is_reported_with_its_sentinel() {
         WatchReport::Disconnected("the server closed the connection".into())
     );
 }
+
+/// Returns the first report that is no message of the primary's own Sentinel. The other Sentinel has the ID
+/// `lost`, publishes only once, and sends these `replies`, one for each command.
+async fn report_after_silence(replies: &'static [&'static str]) -> WatchReport {
+    let lost = serve(move |mut stream| async move {
+        for reply in replies {
+            if stream.read(&mut [0; 200]).await.is_ok() {
+                let _ = stream
+                    .write_all(reply.replace('|', "\r\n").as_bytes())
+                    .await;
+            }
+        }
+    });
+    let port = lost.await.port();
+    let primary = serve(move |mut stream| async move {
+        let mut sender = format!("127.0.0.1,{port},lost");
+        for _ in 0..20 {
+            let hello = format!("{sender},5,cache,10.0.0.11,6379,5\r\n");
+            let _ = stream.write_all(hello.as_bytes()).await;
+            sender = format!("127.0.0.1,{port},own");
+            tokio::time::sleep(Duration::from_millis(400)).await;
+        }
+    });
+    let mut role = roles();
+    role.sentinel = Some(lb_config::Sentinel::Named("cache".into()));
+    let pool = pool(primary.await, CheckKind::CONNECT, Some(role));
+    let (events, mut event_receiver) = mpsc::channel(16);
+    let sentinels = SentinelWatch::new(&pool, &peer(&pool), &MemberHosts::default()).unwrap();
+    tokio::spawn(sentinels.run(("kv".into(), "n1".into()), events));
+    loop {
+        match next_report(&mut event_receiver).await {
+            WatchReport::SentinelLeader(SentinelLeader { term: 5, .. }) => {}
+            other => return other,
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_sentinel_that_has_stopped_publishing_is_asked() {
+    const EPOCH: &str = "*4|$2|ip|$9|10.0.0.11|$12|config-epoch|$1|6|";
+    const ADDRESS: &str = "*2|$9|10.0.0.12|$4|6379|";
+    let (failover, protected, stranger) = tokio::join!(
+        report_after_silence(&["$4|lost|", EPOCH, ADDRESS]),
+        report_after_silence(&["-NOAUTH Authentication required.|"]),
+        report_after_silence(&["$5|other|", EPOCH, ADDRESS]),
+    );
+    let successor = SentinelLeader {
+        name: "cache".to_owned(),
+        address: "10.0.0.12:6379".parse().unwrap(),
+        term: 6,
+    };
+    assert_eq!(failover, WatchReport::SentinelLeader(successor));
+    assert_eq!(protected, WatchReport::SentinelWithholds);
+    assert!(
+        matches!(stranger, WatchReport::Disconnected(_)),
+        "{stranger:?}"
+    );
+}

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{CheckReport, SentinelLeader, WatchReport};
 
-fn watched(number: u8, report: WatchReport) -> Event {
+pub(super) fn watched(number: u8, report: WatchReport) -> Event {
     Event::Watched {
         pool: "kv".into(),
         server: format!("n{number}").as_str().into(),

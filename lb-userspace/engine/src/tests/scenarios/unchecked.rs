@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use lb_config::{Clock, Evidence, UncheckedTimeout};
 
-use super::sentinels::{agent_with_named_leader, sentinel_event};
+use super::sentinels::{agent_with_named_leader, sentinel_event, watched};
 use super::*;
 use crate::Outcome::{self, LoginRejected, TooManyConnections};
+use crate::WatchReport::SentinelWithholds;
 use crate::record::Records;
 
 const LIMIT: u64 = 600;
@@ -262,6 +263,50 @@ fn the_writes_return_when_the_sentinels_are_heard() {
     assert_ne!(test.writer(), Some(1));
     test.answer(2, Leader(None), |_| ());
     assert_eq!(test.writer(), Some(2));
+}
+
+impl TestAgent {
+    /// Lets only the primary answer. Its own Sentinel names it, and each second has one more `event`.
+    fn admit_primary(&mut self, seconds: u64, event: impl Fn() -> Event) {
+        for _ in 0..seconds {
+            self.handle(sentinel_event(1, 1, 5));
+            self.handle(event());
+            self.admit_only(1, Leader(None), 1);
+        }
+    }
+}
+
+#[test]
+fn the_sentinels_depose_a_primary_whose_successor_rejects_the_login() {
+    let mut test = agent_with_named_leader();
+    test.admit_primary(LIMIT + 1, || sentinel_event(1, 1, 5));
+    assert_eq!((test.writer(), test.seconds_left()), (Some(1), None));
+    test.admit_primary(1, || sentinel_event(1, 2, 6));
+    assert_eq!(test.writer(), None);
+    test.admit_primary(60, || sentinel_event(1, 1, 5));
+    assert_eq!(test.writer(), None);
+}
+
+#[test]
+fn the_time_runs_while_only_a_primary_answers_that_has_lost_a_sentinel() {
+    let mut test = agent_with_named_leader();
+    // This is usual if a replica is cut off.
+    test.admit_primary(10, || watched(2, SentinelWithholds));
+    assert_eq!(test.seconds_left(), None);
+    test.admit_primary(10, || watched(1, SentinelWithholds));
+    assert!(test.writer() == Some(1) && test.seconds_left().is_some());
+    test.admit_primary(LIMIT, || watched(1, SentinelWithholds));
+    assert_eq!(test.writer(), None);
+    test.admit_primary(20, || sentinel_event(1, 1, 5));
+    assert_eq!((test.writer(), test.seconds_left()), (Some(1), None));
+}
+
+#[test]
+fn no_time_runs_for_a_lost_sentinel_while_a_replica_answers() {
+    let mut test = agent_with_named_leader();
+    test.handle(watched(1, SentinelWithholds));
+    test.reject(2, LoginRejected);
+    assert_eq!(test.seconds_left(), None);
 }
 
 #[test]
