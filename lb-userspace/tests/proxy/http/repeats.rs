@@ -140,7 +140,14 @@ fn a_replaced_leader_of_raft_can_still_answer() {
     // `lb status` starts a process, which could take longer than the old leader has.
     let probe = wait_for("the new leader", || {
         let probe = ask(&agent, PUT);
-        (reply(&servers, OK) == 1).then_some(probe)
+        // If the leader changes during a handshake, `lb` closes that connection without a request.
+        let index = wait_for("the request", || {
+            servers.iter().position(|server| {
+                let stream = server.try_accept().filter(|it| try_read(it).is_ok());
+                stream.map(|it| send(it, OK)).is_some()
+            })
+        });
+        (index == 1).then_some(probe)
     });
     send(&old, OK);
     expect_status(&client, 200);
