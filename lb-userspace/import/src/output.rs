@@ -53,12 +53,11 @@ pub(super) fn write(
         let improved = options.improve.then(|| gains::can_discover(pool, source));
         let mut sections = Sections::shortest(pool, &services, improved);
         let has_system = sections.pool.contains_key("system");
+        let is_cluster = has_system || sections.pool.contains_key("role");
         for (service, keys) in services.iter().zip(&mut sections.services) {
-            // With a system, such a service would by default only admit private clients.
-            let has_rules = ["allow", "deny", "accept_proxy"]
-                .iter()
-                .any(|it| keys.contains_key(*it));
-            if has_system && !has_rules && service.listen.ip().is_unspecified() {
+            // By default, such a service could only admit private clients, unlike the original.
+            let has_default = !keys.contains_key("allow") && !keys.contains_key("accept_proxy");
+            if is_cluster && has_default && service.listen.ip().is_unspecified() {
                 keys.insert("allow".to_owned(), "all".into());
             }
         }

@@ -370,10 +370,12 @@ fn a_pool_of_redis_recognizes_the_second_address_of_a_server() {
 #[test]
 fn a_wildcard_keeps_its_public_clients() {
     let file = |rule: &str| patroni("primary", 5000, "") + rule;
-    let (_, open) = convert(&file(""), true);
-    assert!(open.text.contains("allow = \"all\""), "{}", open.text);
+    for rule in ["", "tcp-request connection reject if { src 10.9.0.0/16 }"] {
+        let (_, open) = convert(&file(rule), true);
+        assert!(open.text.contains("allow = \"all\""), "{}", open.text);
+    }
     for text in [
-        file("tcp-request connection reject if { src 10.9.0.0/16 }"),
+        file("tcp-request connection reject unless { src 10.9.0.0/16 }"),
         file("").replace(":5000", ":5000 accept-proxy"),
         file("").replace(":5000", "10.0.0.9:5000"),
         section("listen a\n bind :80"),

@@ -129,3 +129,33 @@ fn the_guess_of_a_single_leader_is_reported() {
     let remarks = convert(listen).unwrap().remarks;
     assert!(remarks[0].contains("looks for one leader"), "{remarks:?}");
 }
+
+#[test]
+fn a_cluster_admits_the_public_clients_that_haproxy_admits() {
+    for check in ["GET /primary", "GET /leader"] {
+        for (rule, others) in [
+            ("", None),
+            (
+                "tcp-request connection reject if { src 10.9.0.14 }",
+                Some(lb_config::Access::Allow),
+            ),
+            (
+                "tcp-request connection reject unless { src 10.9.0.14 }",
+                Some(lb_config::Access::Deny),
+            ),
+        ] {
+            let text = format!(
+                "listen a\n bind *:5000\n option httpchk {check}\n {rule}
+                server a 10.0.0.1:81 check port 8008\n server b 10.0.0.2:81 check port 8008\n"
+            );
+            let (path, bytes) = ("a".into(), text.into());
+            let inputs = vec![lb_import::InputFile { path, bytes }];
+            let text = lb_import::import_directly(inputs, [].into()).unwrap().text;
+            let config = lb_config::Config::parse(&text).unwrap();
+            assert!(config.pools["a"].role.is_some(), "{text}");
+            let rules = &config.services["a"].rules;
+            assert!(!rules.is_default, "{text}");
+            assert_eq!(rules.default_access(), others, "{text}");
+        }
+    }
+}

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 
-use lb_api::{Flows, path};
-use lb_config::{Config, ResolvedHosts};
+use lb_api::{Flows, Status, path};
+use lb_config::{AccessRules, Config, ResolvedHosts};
 use lb_host::network::resolver::SystemResolver;
 use lb_host::network::sock_diag::DiagSocket;
 
@@ -40,10 +40,22 @@ pub(super) fn addresses_of_names(config: &Config) -> ResolvedHosts {
         .collect()
 }
 
+/// Restores the default for the pools to which the agent at `socket` has added a private server, because
+/// the next agent takes over its members and overrides.
+pub(super) fn apply_running_servers(config: &mut Config, socket: &Path) {
+    let status: Status = client::fetch(socket, path::STATUS).unwrap_or_default();
+    config.close_private_pools(|pool| {
+        let running = status.pools.iter().filter(|it| it.name == pool.name);
+        let mut servers = running.flat_map(|it| &it.servers);
+        servers.any(|it| AccessRules::is_private(it.address.ip()))
+    });
+}
+
 /// Returns a problem for each service whose default would refuse a client that the agent at `socket`
 /// serves. The wildcards and the private clients of `config` must be expanded.
 pub(super) fn find_refused(config: &Config, socket: &Path) -> Vec<String> {
-    let defaults = config.services.values().filter(|it| it.rules.is_default);
+    let services = config.services.values();
+    let defaults = services.filter(|it| it.rules.is_default && it.rules.allows_private);
     let listeners = BTreeMap::from_iter(defaults.map(|it| (it.listen, &it.name)));
     if listeners.is_empty() {
         return Vec::new();

@@ -44,8 +44,9 @@ pub(super) fn execute(pid: u32, out: &mut dyn Write) -> Result<(), Failure> {
     runtime.block_on(options.resolver.resolve_config(&mut config, &no_hosts));
     let hosts = private_clients::addresses_of_names(&config);
     config.open_public_pools(&hosts);
-    let config = config.resolve_hosts(&hosts);
     let socket = options.run_dir.join(SOCKET_NAME);
+    private_clients::apply_running_servers(&mut config, &socket);
+    let config = config.resolve_hosts(&hosts);
     let files = named_files::check(&config).into_iter();
     let mut problems = Vec::from_iter(files.map(|(_, problem)| problem));
     let nics = runtime.block_on(Nics::read()).unwrap_or_default();

@@ -39,8 +39,9 @@ fn start(mode: &str) -> Site {
     // The lab's firewall would refuse the public client by itself.
     let flush = || Command::new("nft").args(["flush", "ruleset"]).status();
     assert!(site.lab.balancer().enter(flush).unwrap().success());
-    site.configuration.pool = "system = 'raft'".to_owned();
-    site.configuration.write_service = format!("mode = '{mode}'\n{ALLOW_ALL}");
+    // The pool has a role, but no system. Neither that nor the denial removes the default.
+    site.configuration.write_service =
+        format!("mode = '{mode}'\ndeny = '10.99.0.0/16'\n{ALLOW_ALL}");
     let file = site.configuration.to_toml();
     let file = file.replace(&address::WRITE.to_string(), "*:5000");
     site.balancer = Balancer::with_configuration(&site.lab, &file).unwrap();

@@ -1,5 +1,6 @@
 //! `allow` and `deny`: which clients may connect to a service.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::LazyLock;
@@ -32,14 +33,15 @@ pub struct AccessRules {
     pub prefixes: BTreeMap<IpNet, Access>,
     /// True if a client without a matching prefix must be one of `Config::private_clients`.
     pub allows_private: bool,
-    /// True if `allows_private` is not from the file, but the default for private servers.
+    /// True if the file has no `allow`, and the addresses of the servers decide `allows_private`.
     pub is_default: bool,
 }
 
 /// A file that states the default has the same rules.
 impl PartialEq for AccessRules {
     fn eq(&self, other: &Self) -> bool {
-        self.prefixes == other.prefixes && self.allows_private == other.allows_private
+        self.allows_private == other.allows_private
+            && self.explicit_prefixes() == other.explicit_prefixes()
     }
 }
 
@@ -64,13 +66,33 @@ impl AccessRules {
         }
         (!self.prefixes.is_empty()).then_some(Access::Allow)
     }
+
+    /// Returns the prefixes for a file that states `allow = "private"`. A wider denial beats the default,
+    /// but not that word, so such a file must name the private networks in it.
+    fn explicit_prefixes(&self) -> Cow<'_, BTreeMap<IpNet, Access>> {
+        let mut prefixes = Cow::Borrowed(&self.prefixes);
+        if self.is_default && self.allows_private {
+            for network in *PRIVATE_NETWORKS {
+                if self.prefixes.keys().any(|it| it.contains(&network)) {
+                    prefixes.to_mut().insert(network, Access::Deny);
+                }
+            }
+        }
+        prefixes
+    }
 }
 
 impl Serialize for AccessRules {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        let word = match self.default_access() {
+            Some(Access::Deny) => self.allows_private.then_some(Self::PRIVATE),
+            // Without a value in `allow`, its default would apply.
+            Some(Access::Allow) | None => Some(Self::ALL),
+        };
+        let prefixes = self.explicit_prefixes();
         let list = |wanted: Access| {
-            let word = (self.allows_private && wanted == Access::Allow).then_some(Self::PRIVATE);
-            let prefixes = self.prefixes.iter().filter(|(_, it)| **it == wanted);
+            let word = word.filter(|_| wanted == Access::Allow);
+            let prefixes = prefixes.iter().filter(|(_, it)| **it == wanted);
             let prefixes = prefixes.map(|(prefix, _)| prefix.to_string());
             Vec::from_iter(word.map(str::to_owned).into_iter().chain(prefixes))
         };

@@ -8,8 +8,8 @@ use lb_common::wire::proxy_header::Version;
 use serde::Serialize;
 
 use super::{
-    AdminState, Check, Discover, Host, HostServers, IdentityCheck, Kubernetes, RoleCheck,
-    ServerCheck, Sessions, print,
+    AccessRules, AdminState, Check, Discover, Host, HostServers, IdentityCheck, Kubernetes,
+    ResolvedHosts, RoleCheck, ServerCheck, Sessions, print,
 };
 use crate::base::name::{PoolName, ServerName};
 use crate::words;
@@ -209,6 +209,19 @@ impl Server {
 }
 
 impl Pool {
+    /// Returns true if the pool has servers, and all are known to be public. A name must have addresses
+    /// in `hosts`, and none of them may be private.
+    pub(crate) fn is_public(&self, hosts: &ResolvedHosts) -> bool {
+        let is_public = |address: SocketAddr| !AccessRules::is_private(address.ip());
+        let is_public_name = |name: &HostServers| {
+            let addresses = hosts.get(&name.host).filter(|it| !it.is_empty());
+            addresses.is_some_and(|all| all.iter().all(|(_, it)| is_public(it)))
+        };
+        !(self.servers.is_empty() && self.host_servers.is_empty())
+            && self.servers.iter().all(|it| is_public(it.address))
+            && self.host_servers.iter().all(is_public_name)
+    }
+
     /// Default of `dns_interval`.
     pub const DNS_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -1,4 +1,4 @@
-//! Prints a configuration as TOML with all defaults, for `lb check --print`. Reading the output
+//! Prints a configuration as TOML with its defaults, for `lb check --print`. Reading the output
 //! gives the same configuration.
 //!
 //! The types derive `Serialize`, which prints each field as a key. The functions here print fields

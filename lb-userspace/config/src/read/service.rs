@@ -18,7 +18,7 @@ use crate::model::config::MAX_CONNECTIONS_RANGE;
 use crate::model::service::RULES_MAX;
 use crate::model::{
     Access, AccessRules, Algorithm, ConnectionAction, Mode, OnIdle, QuietTime, Rate, ReplicaTest,
-    Route, Service, ServiceKind, SourceLimits,
+    ResolvedHosts, Route, Service, ServiceKind, SourceLimits,
 };
 use crate::parser::fields::Fields;
 use crate::parser::value;
@@ -115,8 +115,13 @@ pub(super) fn read(
     let has_max_lag = role.is_some_and(|role| role.max_lag.is_some());
     let has_own_max_lag = has_max_lag && parsed_pool.is_some_and(|parsed| parsed.has_own_max_lag);
     let has_sessions = parsed_pool.is_some_and(|parsed| parsed.pool.sessions.is_some());
-    let names_clients = word.is_some() || !rules.is_empty() || !accept_proxy.is_empty();
-    let hides_servers = !names_clients && parsed_pool.is_some_and(has_private_cluster);
+    let has_allow = word.is_some() || rules.iter().any(|(_, it)| *it == Access::Allow);
+    // Pods are private even if their clients are not.
+    let has_pods = parsed_pool.is_some_and(|parsed| parsed.pool.kubernetes.is_some());
+    let is_cluster = has_system || role.is_some();
+    let hides_servers = is_cluster && !has_pods && !has_allow && accept_proxy.is_empty();
+    // `Config::open_public_pools` repeats this with the addresses of the names.
+    let is_public = parsed_pool.is_some_and(|it| it.pool.is_public(&ResolvedHosts::new()));
     let reads = http.reads.as_ref().map(|route| *route.get_ref());
     let services = listen.iter().enumerate().filter_map(|(index, listen)| {
         let listen = *listen.get_ref();
@@ -170,7 +175,7 @@ pub(super) fn read(
                 prefixes: rules
                     .map(|(prefix, access)| (*prefix.get_ref(), *access))
                     .collect(),
-                allows_private: is_default || word == Some(Clients::Private),
+                allows_private: is_default && !is_public || word == Some(Clients::Private),
                 is_default,
             },
             accept_proxy: accept_proxy
@@ -341,13 +346,6 @@ fn read_source(mut fields: Fields<'_>) -> SourceLimits {
         }),
         connections,
     }
-}
-
-/// Returns true for the pool of a system whose addresses in the file are all private. For its host
-/// names, see `Config::open_public_pools`. Pods are private even if their clients are not.
-fn has_private_cluster(parsed: &ParsedPool) -> bool {
-    let mut addresses = parsed.pool.servers.iter().map(|it| it.address.ip());
-    parsed.has_system && parsed.pool.kubernetes.is_none() && addresses.all(AccessRules::is_private)
 }
 
 /// An entry of `allow` or `deny`. A later variant includes the earlier ones.

@@ -7,37 +7,44 @@ use ipnet::IpNet;
 
 use crate::model::access::PRIVATE_NETWORKS;
 use crate::model::service::RULES_MAX;
-use crate::model::{Access, AccessRules, Config, Host, ResolvedAddresses, ResolvedHosts, Service};
+use crate::model::{Access, AccessRules, Config, Host, Pool, ResolvedHosts, Service};
 
 /// So many of the host's public addresses are admitted even if the file uses all rules. The kernel's
 /// table has room for twice [`RULES_MAX`].
 const OWN_ADDRESSES_MIN: usize = 32;
 
 impl Config {
-    /// Removes the default of `allow` from the services whose pool has a name with a public address.
+    /// Removes the default of `allow` from the services whose pool is public with these addresses of its
+    /// names, and restores it for the other pools.
     pub fn open_public_pools(&mut self, hosts: &ResolvedHosts) {
         for service in self.services.values_mut().filter(|it| it.rules.is_default) {
             let pool = self.pools.get(&service.pool);
-            let names = pool.into_iter().flat_map(|pool| &pool.host_servers);
-            if names.filter_map(|it| hosts.get(&it.host)).any(has_public) {
-                service.rules = AccessRules::default();
-            }
+            service.rules.allows_private = !pool.is_some_and(|pool| pool.is_public(hosts));
         }
     }
 
-    /// Returns a warning and its fix if the default of `allow` has taken a name for private that has
-    /// no address, or a public one by now.
+    /// Restores the default of `allow` for the services of the pools for which `is_private` is true.
+    pub fn close_private_pools(&mut self, is_private: impl Fn(&Pool) -> bool) {
+        let services = self.services.values_mut();
+        for service in services.filter(|it| it.rules.is_default && !it.rules.allows_private) {
+            service.rules.allows_private = self.pools.get(&service.pool).is_some_and(&is_private);
+        }
+    }
+
+    /// Returns a warning and its fix if the default of `allow` applies although no server is known to be
+    /// private: a name has no address, or only public ones by now.
     pub fn describe_assumed_private(&self) -> Option<(String, &'static str)> {
-        let defaults = self.services.values().filter(|it| it.rules.is_default);
+        let services = self.services.values();
+        let defaults = services.filter(|it| it.rules.is_default && it.rules.allows_private);
         let pools = BTreeSet::from_iter(defaults.map(|it| &it.pool));
-        let names = pools.into_iter().filter_map(|pool| self.pools.get(pool));
-        let names = names.flat_map(|pool| &pool.host_servers);
-        let names = names.filter(|it| it.addresses.is_empty() || has_public(&it.addresses));
+        let pools = pools.into_iter().filter_map(|pool| self.pools.get(pool));
+        let pools = pools.filter(|pool| !has_private_server(pool));
+        let names = pools.flat_map(|pool| &pool.host_servers);
         let names = BTreeSet::<&Host>::from_iter(names.map(|it| &it.host));
         let names = Vec::from_iter(names.iter().map(ToString::to_string)).join(", ");
         let warning = format!(
-            "Services without `allow` only admit private clients, because these servers counted as \
-             private when the file was loaded: {names}."
+            "Services without `allow` only admit private clients, because these servers were not \
+             all known to be public when the file was loaded: {names}."
         );
         let fix = "Add `allow = \"private\"` or `allow = \"all\"` to their services.";
         (!names.is_empty()).then_some((warning, fix))
@@ -47,6 +54,8 @@ impl Config {
     /// of its `addresses` as their source, or the address of a service. The wildcards must be expanded.
     #[must_use]
     pub fn expand_private(mut self, addresses: &[IpAddr]) -> Self {
+        // A member list, DNS or an operator can add a private server to a public pool.
+        self.close_private_pools(has_private_server);
         let services = self.services.values();
         let private = services.clone().filter(|it| it.rules.allows_private);
         if private.clone().next().is_none() {
@@ -66,7 +75,8 @@ impl Config {
             }
         }
         for Service { rules, .. } in self.services.values_mut() {
-            if rules.allows_private {
+            // A denial always beats the default.
+            if rules.allows_private && !rules.is_default {
                 remove_wider_denials(rules, &clients);
             }
         }
@@ -75,10 +85,11 @@ impl Config {
     }
 }
 
-fn has_public(addresses: &ResolvedAddresses) -> bool {
-    addresses
-        .iter()
-        .any(|(_, it)| !AccessRules::is_private(it.ip()))
+fn has_private_server(pool: &Pool) -> bool {
+    let named = pool.host_servers.iter().flat_map(|it| it.addresses.iter());
+    let addresses = pool.servers.iter().map(|it| it.address);
+    let mut addresses = addresses.chain(named.map(|(_, address)| address));
+    addresses.any(|it| AccessRules::is_private(it.ip()))
 }
 
 /// The longest prefix must decide, but the data path tries the rules of a service before the `private`
@@ -159,6 +170,30 @@ mod tests {
     }
 
     #[test]
+    fn a_denial_beats_the_default_also_in_the_printed_file() {
+        for (deny, expected) in [
+            ("10.9.0.14/32", [false, true, true, false]),
+            ("10.0.0.0/7", [false, false, true, false]),
+            ("0.0.0.0/0", [false; 4]),
+        ] {
+            let text = format!(
+                "pool.c = {{ system = 'raft', server = '10.0.0.2:80' }}
+                service.s = {{ listen = '*:1', pool = 'c', route = 'leader', deny = '{deny}' }}"
+            );
+            let file = Config::parse(&text).unwrap();
+            for config in [Config::parse(&file.to_string()).unwrap(), file] {
+                let config = config.expand_wildcards(&[]).expand_private(&[]);
+                let clients = ["10.9.0.14", "10.9.0.15", "192.168.0.1", "203.0.113.9"];
+                assert_eq!(
+                    clients.map(|it| allows(&config, "s", it)),
+                    expected,
+                    "{deny}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn the_rules_for_many_addresses_fit_the_table() {
         let addresses = Vec::from_iter((0..2000).map(|it| IpAddr::V4((0xc612_0000 + it).into())));
         let config = expand(
@@ -180,6 +215,32 @@ mod tests {
             (
                 "system = 'raft', server = ['10.0.0.1:80', '203.0.113.1:80']",
                 wildcard,
+                true,
+            ),
+            (
+                "system = 'raft', server = '203.0.113.1:80'",
+                wildcard,
+                false,
+            ),
+            (
+                "system = 'galera', server = '10.0.0.1'",
+                "listen = '*:1', route = 'any'",
+                true,
+            ),
+            (
+                "server = '10.0.0.1:80', check.type = 'http', role.leader = '/leader'",
+                wildcard,
+                true,
+            ),
+            (
+                cluster,
+                &format!("{wildcard}, allow = '203.0.113.0/24'"),
+                false,
+            ),
+            (cluster, &format!("{wildcard}, deny = '0.0.0.0/0'"), true),
+            (
+                cluster,
+                &format!("{wildcard}, allow = 'all', deny = '10.9.0.0/16'"),
                 false,
             ),
             (
@@ -190,7 +251,7 @@ mod tests {
             ("server = '10.0.0.1:80'", "listen = '*:1'", false),
             (cluster, "listen = '203.0.113.9:1', route = 'leader'", false),
             (cluster, &format!("{wildcard}, allow = 'all'"), false),
-            (cluster, &format!("{wildcard}, deny = '10.9.0.0/16'"), false),
+            (cluster, &format!("{wildcard}, deny = '10.9.0.0/16'"), true),
             (
                 cluster,
                 &format!("{wildcard}, mode = 'proxy', accept_proxy = '10.9.0.0/16'"),

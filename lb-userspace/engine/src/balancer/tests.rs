@@ -313,7 +313,7 @@ fn the_private_rules_that_release_0_8_has_written_for_each_service_are_replaced(
 
 #[test]
 fn the_saved_addresses_of_a_name_decide_the_default_of_allow() {
-    let is_private = |address: Option<&str>| {
+    let is_private = |address: &[&str]| {
         let mut file = Config::parse(&wildcard_file("db.example:8080", 1)).unwrap();
         let mut layers = crate::layers::Layers::new(file.clone());
         let found = address.iter().map(|it| it.parse().unwrap()).collect();
@@ -327,7 +327,36 @@ fn the_saved_addresses_of_a_name_decide_the_default_of_allow() {
             .rules
             .allows_private
     };
-    assert!(is_private(None));
-    assert!(is_private(Some("10.0.0.1:8080")));
-    assert!(!is_private(Some("203.0.113.7:8080")));
+    assert!(is_private(&[]));
+    assert!(is_private(&["10.0.0.1:8080"]));
+    assert!(is_private(&["10.0.0.1:8080", "[2001:db8::1]:8080"]));
+    assert!(!is_private(&["203.0.113.7:8080"]));
+}
+
+#[test]
+fn a_server_that_is_added_at_run_time_can_close_a_service_but_not_open_it() {
+    let (private, public) = ("10.0.0.1:8080", "203.0.113.1:8080");
+    for (first, added, expected) in [
+        (private, public, true),
+        (public, private, true),
+        (public, "203.0.113.2:8080", false),
+    ] {
+        let mut host = Host::start(&wildcard_file(first, 1), Files::new());
+        let change = Change::Add {
+            pool: "p".into(),
+            server: "added".into(),
+            address: lb_config::Endpoint::parse(added, None).unwrap(),
+            weight: None,
+            check_port: None,
+            max_connections: None,
+        };
+        let local = false;
+        host.request(Request::Change(ChangeRequest { change, local }))
+            .unwrap();
+        let mut services = host.balancer.agent.installed().services.values();
+        assert!(
+            services.all(|it| it.settings.allows_private == expected),
+            "{first} {added}"
+        );
+    }
 }

@@ -113,8 +113,8 @@ impl Layers {
     }
 
     /// Stores the addresses that were looked up when the configuration `file` was loaded, and
-    /// removes host names that `file` does not contain. These addresses decide the default of `allow`,
-    /// so later answers of DNS neither open nor close a service.
+    /// removes host names that `file` does not contain. Only these addresses can remove the default of
+    /// `allow`, so later answers of DNS open no service.
     pub(crate) fn update_hosts(&mut self, file: &Config) {
         let hosts = file.host_servers().filter_map(|servers| {
             let known = self.hosts.get(&servers.host).cloned().unwrap_or_default();

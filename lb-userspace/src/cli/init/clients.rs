@@ -121,7 +121,7 @@ impl Plan {
         let refused = BTreeSet::from_iter(refused.map(|it| it.trunc().to_string()));
         (!refused.is_empty()).then(|| {
             format!(
-                "The servers are private, so clients with public addresses are refused, also in the \
+                "The cluster has private servers, so clients with public addresses are refused, also in the \
                  networks of this host: {}. To admit a network, add --allow private,NETWORK.",
                 Vec::from_iter(refused).join(", ")
             )

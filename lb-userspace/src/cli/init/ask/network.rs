@@ -20,7 +20,7 @@ use crate::cli::init::target::Target;
 pub struct Network {
     pub reach: Reach,
     pub is_ipv6: bool,
-    /// False if a server is known to have a public address.
+    /// False if all servers are known to have public addresses.
     pub has_private_servers: bool,
     /// The address of this host that the servers see.
     pub source: Option<IpAddr>,
@@ -42,7 +42,8 @@ impl Network {
         Self {
             reach,
             is_ipv6: first.is_some_and(|address| address.is_ipv6()),
-            has_private_servers: hosts.iter().copied().all(AccessRules::is_private),
+            has_private_servers: hosts.is_empty()
+                || hosts.iter().copied().any(AccessRules::is_private),
             source: first.and_then(source_address),
             server_ports: find_server_ports(&taken, reach).await,
         }
