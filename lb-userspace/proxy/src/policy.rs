@@ -3,6 +3,8 @@
 //! waited counts against the same limits as the other clients of its service.
 
 mod requests;
+#[cfg(test)]
+mod restriction_tests;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
