@@ -53,7 +53,8 @@ pub struct Options {
     /// The private key of --http-certificate [default: it is in that file]
     #[arg(long, requires = "http_certificate", value_name = "FILE")]
     http_key: Option<PathBuf>,
-    /// The CA certificates of the clients, which then need a certificate at the port of --http
+    /// The CA certificates of the clients, which then need a certificate at the port of --http. It is
+    /// then the only port, unless the servers demand a certificate themselves
     #[arg(long, requires = "http_certificate", value_name = "FILE")]
     http_client_ca: Option<PathBuf>,
     /// The file with the certificate and key that lb shows to the servers for the clients of --http.

@@ -48,7 +48,7 @@ pub(super) struct Arguments {
     /// Do not look up the servers' names, or ask the servers whether the login has its grants
     #[arg(long)]
     offline: bool,
-    /// Print the configuration with all defaults
+    /// Print the configuration with all defaults that do not depend on the host
     #[arg(long, conflicts_with = "json")]
     print: bool,
     /// Print the result as JSON

@@ -37,6 +37,8 @@ pub(super) struct PoolPlan {
     pub tls: Option<bool>,
     /// True if the service of `--http` reaches the servers with TLS.
     pub has_server_tls: bool,
+    /// True if the servers are known to reject a client without a certificate.
+    pub servers_verify_clients: bool,
     pub access: AccessOptions,
     /// The networks to which the servers restrict their clients, if they do.
     pub admitted_clients: Vec<IpNet>,
@@ -53,6 +55,12 @@ pub(super) struct PoolPlan {
 }
 
 impl PoolPlan {
+    /// Returns true if there are a write service and a read service. They cannot ask for a certificate,
+    /// so they would bypass `--http-client-ca` unless the servers ask for one.
+    pub const fn has_layer_4_ports(&self) -> bool {
+        self.access.http_client_ca.is_none() || self.servers_verify_clients
+    }
+
     /// Returns true if checks with HTTP or gRPC use TLS.
     pub fn checks_with_tls(&self) -> bool {
         let by_default = self.access.wants_tls() || self.system.check_type() == CheckType::Https;

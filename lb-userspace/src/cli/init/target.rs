@@ -39,15 +39,15 @@ pub(in crate::cli) struct AccessOptions {
     #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires = "http_certificate")]
     pub http_key: Option<PathBuf>,
     /// The CA certificates of the clients: the port of --http only admits clients with a certificate
-    /// of these CAs
+    /// of these CAs. It is then the only port, unless the servers demand a certificate themselves
     #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires = "http_certificate")]
     pub http_client_ca: Option<PathBuf>,
     /// The file with the certificate and key that lb shows to the servers for the clients of --http.
     /// It must carry no rights, and needs --http-client-ca
     #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires_all = ["http", "http_client_ca"])]
     pub http_server_certificate: Option<PathBuf>,
-    /// The clients that can connect: networks, `private` or `all` [default: private if all servers and
-    /// the VIP have private addresses, else all]
+    /// The clients that can connect: networks, `private` or `all` [default: private, unless all servers
+    /// or the VIP have public addresses]
     #[arg(long, value_name = "NETWORK[,NETWORK…]", value_delimiter = ',')]
     pub allow: Vec<Clients>,
     /// Which servers get the reads. Those of followers can be stale [default: followers; but for `lb run

@@ -73,7 +73,7 @@ pub(in crate::cli) fn configuration_for(
     }
     let nics = runtime.block_on(Nics::read()).unwrap_or_default();
     let notes = [
-        conclude::describe_moved_ports(&plan),
+        conclude::describe_ports(&plan),
         plan.describe_refused_networks(&nics),
         conclude::note_on_stale_port(&plan),
     ];
@@ -123,6 +123,7 @@ impl Updater {
                 break answers;
             }
         };
+        let had_server_tls = self.plan.pool.has_server_tls;
         match conclude::pool_of_url(&self.target, &survey, pages.as_ref(), stored) {
             Ok(pool) => self.plan.pool = log_findings(pool),
             Err(failure) => error!("{failure}"),
@@ -136,9 +137,13 @@ impl Updater {
         self.plan.network.has_private_servers = survey.network.has_private_servers;
         let protocol = ask_protocol(&self.target, &survey).await;
         if let Err(problem) = complete_http(&mut self.plan, protocol) {
-            // The two other services work without it.
             error!("{problem}");
-            self.plan.pool.access.http = None;
+            match self.plan.pool.has_layer_4_ports() {
+                // The two other services work without it.
+                true => self.plan.pool.access.http = None,
+                // The only service stays as it has started.
+                false => self.plan.pool.has_server_tls = had_server_tls,
+            }
         }
         self.publish();
     }
@@ -204,6 +209,7 @@ fn complete_http(plan: &mut Plan, protocol: Option<ClientProtocol>) -> Result<()
         return Ok(());
     };
     plan.pool.has_server_tls = conclude::needs_server_tls(&plan.pool, &protocol);
+    plan.pool.servers_verify_clients = protocol.needs_certificate();
     if let Some(doubt) = conclude::check_http(plan, &protocol)? {
         warn!("{doubt}");
     }

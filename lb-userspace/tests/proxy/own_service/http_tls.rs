@@ -27,7 +27,7 @@ struct Site {
     roots: Arc<RootCertStore>,
     _node: Port,
     http: Port,
-    _read_port: Port,
+    read_port: Port,
 }
 
 impl Site {
@@ -87,7 +87,7 @@ impl Site {
             roots,
             _node: node,
             http,
-            _read_port: read_port,
+            read_port,
         }
     }
 
@@ -216,6 +216,35 @@ fn servers_that_verify_clients_need_a_certificate_that_is_not_that_of_the_checks
     site.agent.spawn();
     let is_refused = || site.agent.log().contains("--http-server-certificate FILE");
     wait_for("the error", || is_refused().then_some(()));
+}
+
+#[test]
+fn a_ca_for_clients_leaves_no_port_without_a_certificate() {
+    let names = |site: &Site, options: &[&[&str]]| {
+        let (file, report) = site.init(options);
+        let services = Config::parse(&file).expect(&report).services;
+        let is_alone = services.len() == 1;
+        assert_eq!(report.contains("Only the port of --http is open"), is_alone);
+        assert_eq!(report.contains("At the ports"), !is_alone, "{report}");
+        Vec::from_iter(services.keys().map(ToString::to_string)).join(" ")
+    };
+    let all_options = [&CHECKS[..], &TLS_PORT, &RELAY];
+    assert_eq!(
+        names(&Site::new("n1", true), &all_options),
+        "http read write"
+    );
+    let mut site = Site::new("n1", false);
+    assert_eq!(names(&site, &[&TLS_PORT]), "http read write");
+    assert_eq!(names(&site, &[&TLS_PORT, &RELAY[..1]]), "http");
+    // A certificate for the servers does not show that they demand one.
+    assert_eq!(names(&site, &all_options), "http");
+
+    let options = [TLS_PORT[0], TLS_PORT[1], RELAY[0]];
+    site.agent.arguments.extend(options.map(str::to_owned));
+    site.agent.spawn();
+    let connect = std::net::TcpStream::connect::<std::net::SocketAddr>;
+    wait_for("the port", || connect(site.http.address).ok());
+    assert!(connect(site.read_port.address).is_err());
 }
 
 #[test]

@@ -43,6 +43,17 @@ impl ClientProtocol {
         matches!(self, Self::Tls { .. })
     }
 
+    /// Returns true if the port is known to reject a client without a certificate.
+    pub const fn needs_certificate(&self) -> bool {
+        matches!(
+            self,
+            Self::Tls {
+                needs_certificate: true,
+                ..
+            }
+        )
+    }
+
     /// Returns true if the clients are known to speak gRPC.
     pub const fn is_grpc(&self) -> bool {
         matches!(self, Self::Http2 | Self::Tls { is_grpc: true, .. })
@@ -65,9 +76,7 @@ impl ClientProtocol {
         if address == check_address {
             // The server would log a rejection, so it is only asked if the result matters.
             let access = &target.access;
-            let is_in_doubt = access.http.is_some()
-                && access.cert_file.is_some()
-                && access.http_server_certificate.is_none();
+            let is_in_doubt = access.http.is_some() && access.cert_file.is_some();
             return match contact.tls {
                 Some(true) => Self::Tls {
                     is_grpc: survey.health.is_some(),

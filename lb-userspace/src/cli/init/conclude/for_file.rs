@@ -3,7 +3,7 @@
 use lb_config::Login;
 
 use super::{
-    advice, describe_moved_ports, doubt, findings, grpc, http, obstacle, plain_pool, refusal,
+    advice, describe_ports, doubt, findings, grpc, http, obstacle, plain_pool, refusal,
     single_balancer, status_page,
 };
 use crate::cli::Failure;
@@ -58,6 +58,7 @@ pub fn for_file(
     let pool = PoolPlan {
         access,
         has_server_tls: http::needs_server_tls(&pool, protocol),
+        servers_verify_clients: protocol.needs_certificate(),
         cluster_id: proposal.cluster_id.or(pool.cluster_id),
         role: proposal.role,
         offers: Offers {
@@ -92,7 +93,7 @@ pub fn for_file(
     if has_default_reads && !plan.pool.spreads_http_reads() {
         report.push(http::LEADER_READS.to_owned());
     }
-    report.extend(describe_moved_ports(&plan).map(|note| format!("\n{note}")));
+    report.extend(describe_ports(&plan).map(|note| format!("\n{note}")));
     Ok(Conclusion {
         plan,
         report,

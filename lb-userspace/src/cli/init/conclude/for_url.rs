@@ -90,6 +90,7 @@ pub fn pool_of_silent_url(system: &'static System, target: &Target, stored: &[Me
         servers: ServerLine::of_hosts(system, &target.hosts, system.port()),
         tls: access.implies_plain_servers().then_some(false),
         has_server_tls: false,
+        servers_verify_clients: false,
         access: access.clone(),
         admitted_clients: Vec::new(),
         has_session_login: asks_another_program(system) && access.token_file.is_none(),

@@ -69,7 +69,8 @@ fn describe_fix(pool: &PoolPlan) -> String {
 /// Returns a note if another port spreads its reads without the guarantee.
 pub fn note_on_stale_port(plan: &Plan) -> Option<String> {
     let access = &plan.pool.access;
-    (access.fresh_reads && access.reads != Some(Reads::Leader)).then(|| {
+    let has_stale_port = plan.pool.has_layer_4_ports() && access.reads != Some(Reads::Leader);
+    (access.fresh_reads && has_stale_port).then(|| {
         format!(
             "Only the port of --http has fresh reads. Those at port {} can be stale; --reads leader \
              sends them to the leader.",

@@ -125,13 +125,14 @@ fn find_tls_problem(plan: &Plan, protocol: &ClientProtocol) -> Option<String> {
 
 fn find_port_owner(plan: &Plan, port: u16) -> Option<&'static str> {
     let has_vip = plan.peers.is_some();
+    let has_layer_4_ports = plan.pool.has_layer_4_ports();
     let owners = [
         (
-            port == plan.write_port,
+            has_layer_4_ports && port == plan.write_port,
             "the write service, which --listen-port moves",
         ),
         (
-            port == plan.write_port + 1,
+            has_layer_4_ports && port == plan.write_port + 1,
             "the read service, which --listen-port moves",
         ),
         (port == Web::LISTEN.port(), "the web page of lb"),

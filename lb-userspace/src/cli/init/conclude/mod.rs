@@ -33,6 +33,7 @@ fn plain_pool(target: &Target, survey: &Survey) -> PoolPlan {
         servers: members.map(|member| member.line.clone()).collect(),
         tls: survey.contact.tls,
         has_server_tls: false,
+        servers_verify_clients: false,
         access: AccessOptions {
             grpc_service: survey.health.as_ref().map(|it| it.service.clone()),
             ..target.access.clone()
@@ -67,8 +68,14 @@ pub(super) fn single_balancer(pool: PoolPlan, network: Network) -> Plan {
     }
 }
 
-/// Returns a sentence if the services have other ports than the operator expects.
-pub(super) fn describe_moved_ports(plan: &Plan) -> Option<String> {
+/// Returns a note if the services have other ports than the operator expects.
+pub(super) fn describe_ports(plan: &Plan) -> Option<String> {
+    if !plan.pool.has_layer_4_ports() {
+        let note = "Only the port of --http is open: the ports for writes and reads at layer 4 would admit \
+                    clients without a certificate, unless the servers demand one. If you want them anyway, \
+                    add their services to the file of `lb init`.";
+        return Some(note.to_owned());
+    }
     let (write, read) = (plan.write_port, plan.write_port + 1);
     (plan.pool.access.listen_port.is_none() && write != WRITE_PORT).then(|| {
         format!(

@@ -22,7 +22,7 @@ fn own_address(plan: &Plan) -> Option<IpAddr> {
 /// Returns a note if clients at layer 4 would reject a server's certificate with these `names`.
 pub fn describe_server_names(plan: &Plan, names: &[String]) -> Option<String> {
     let address = own_address(plan)?.to_string();
-    if names.contains(&address) {
+    if names.contains(&address) || !plan.pool.has_layer_4_ports() {
         return None;
     }
     let mut list = names[..names.len().min(NAMES_MAX)].join(", ");

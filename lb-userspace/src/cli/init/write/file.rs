@@ -178,9 +178,16 @@ fn write_services(file: &mut Writer, plan: &Plan) {
         }
         file.comment(path_comment).keys(&[], &path);
     };
-    let (port, path) = (plan.write_port, describe_path(plan));
-    write_service("write", port, write_route, &write_comment, path.clone());
-    write_service("read", port + 1, read_route, &read_comment, path);
+    let mut http_comment = describe_http(plan);
+    if plan.pool.has_layer_4_ports() {
+        let (port, path) = (plan.write_port, describe_path(plan));
+        write_service("write", port, write_route, &write_comment, path.clone());
+        write_service("read", port + 1, read_route, &read_comment, path);
+    } else {
+        http_comment +=
+            "\nA further service at layer 4 would admit clients without a certificate.\n";
+        http_comment += &write_comment;
+    }
     if let Some(port) = plan.pool.access.http {
         let is_fresh = plan.pool.access.fresh_reads;
         let keys = ServiceKeys {
@@ -191,7 +198,7 @@ fn write_services(file: &mut Writer, plan: &Plan) {
             ..ServiceKeys::default()
         };
         let route = if is_fresh { Route::Leader } else { write_route };
-        write_service("http", port, route, &describe_http(plan), (keys, ""));
+        write_service("http", port, route, &http_comment, (keys, ""));
         if plan.pool.has_server_tls {
             file.key(&["server_tls"], server_tls(&plan.pool.access));
         }
@@ -231,9 +238,9 @@ fn describe_http(plan: &Plan) -> String {
                  A follower only gets a read if it has all acknowledged writes.",
         false if plan.pool.access.fresh_reads => "Each HTTP request gets its own server. GET, HEAD and OPTIONS are reads, unless read_paths or\n\
                   write_paths decides. A follower only gets a read if it has all acknowledged writes.",
-        true => "Each gRPC call gets its own server, by the routes of the two services above. All calls are\n\
+        true => "Each gRPC call gets its own server, by `route` for writes and `reads` for reads. All calls are\n\
                  writes, unless their method is in read_paths.",
-        false => "Each HTTP request gets its own server, by the routes of the two services above. GET, HEAD and\n\
+        false => "Each HTTP request gets its own server, by `route` for writes and `reads` for reads. GET, HEAD and\n\
                        OPTIONS are reads, unless read_paths or write_paths decides; the system can set both.",
     }
     .to_owned();
@@ -337,6 +344,7 @@ mod tests {
                     servers: vec![ServerLine::at(server)],
                     tls: None,
                     has_server_tls: false,
+                    servers_verify_clients: false,
                     access: AccessOptions::default(),
                     admitted_clients: Vec::new(),
                     discover: None,
