@@ -26,7 +26,7 @@ pub(super) fn read_round(
         host_concerns,
         ..Status::default()
     };
-    paths.reader.describe(&mut host, &agent.config().limits);
+    paths.reader.describe(&mut host, agent.config());
     Round {
         links: paths.peer_status(),
         notices: paths.peers().map(PeerLink::notices).unwrap_or_default(),

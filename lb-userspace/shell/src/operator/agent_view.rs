@@ -208,7 +208,7 @@ impl AgentView {
         status.host_concerns.extend(failed_resets);
         self.resources
             .paths
-            .describe(&mut status, &self.agent.config().limits);
+            .describe(&mut status, self.agent.config());
         status.peer = self.peers.first().cloned();
         status.peers.clone_from(&self.peers);
         status.standing.clone_from(&self.standing);

@@ -11,8 +11,9 @@ use lb_common::tables::counters::Traffic;
 use lb_common::tables::service::ServiceId;
 use lb_common::tables::target::TargetId;
 use lb_common::tables::verdict::Reason;
-use lb_config::{Hook, Limits};
+use lb_config::{Config, Hook, Limits};
 use lb_kernel::counters::{Counters, Counts, at_index};
+use lb_kernel::denied;
 use lb_kernel::events::ReceivedEvents;
 use lb_kernel::flows::{
     ClosedFlows, Connection, ConnectionFilter, ConnectionList, FlowSweeper, Sweep,
@@ -158,7 +159,7 @@ impl PathReader {
     }
 
     /// Adds what the data paths know to `status`.
-    pub fn describe(&self, status: &mut Status, limits: &Limits) {
+    pub fn describe(&self, status: &mut Status, config: &Config) {
         let kernel = self.kernel.as_ref();
         status.interface = kernel.map_or_else(String::new, |kernel| kernel.interface.clone());
         status.cgroup = kernel.and_then(|kernel| kernel.cgroup.clone());
@@ -166,15 +167,16 @@ impl PathReader {
         status
             .problems
             .extend(kernel.and_then(KernelReader::missing_answers));
-        status.table_full = self.table(limits).refuses;
+        status.table_full = self.table(&config.limits).refuses;
         status.proxied = self.proxy.connection_count();
         status.proxied_at_vips = self.proxy.connections_at_vips();
         status.host_concerns.extend(self.queues.concern());
         status.host_concerns.extend(self.proxy.concern());
-        let denial = kernel.and_then(|kernel| kernel.events_received.last_denial.get());
-        let denial = denial.max(self.proxy.policy().last_denial.get());
-        let denial = denial.and_then(|denial| denial.concern(&status.services));
-        status.host_concerns.extend(denial);
+        let mut denials = self.proxy.policy().last_denial.get();
+        denials.extend(kernel.map_or_default(|kernel| kernel.events_received.last_denial.get()));
+        status
+            .host_concerns
+            .extend(denied::describe(denials, config));
         for (service, client) in self.proxy.http().tls_clients(TLS_NOTE_TIME) {
             let note = status.tls_note(&service, client);
             status.host_concerns.extend(note);
