@@ -111,6 +111,10 @@ pub(super) struct Row {
     /// True if the directives have no effect in HAProxy's `mode tcp`.
     #[serde(default)]
     pub(super) needs_http: bool,
+    /// What clients or servers notice if the service of such a line gets the mode `http`.
+    pub(super) in_http_mode: Option<String>,
+    /// What clients notice if a service has TLS at its port.
+    pub(super) with_tls: Option<String>,
 }
 
 impl Row {

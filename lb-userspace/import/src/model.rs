@@ -506,6 +506,11 @@ impl Notes {
         self.add(line, directive.into(), reason.into(), Severity::Access);
     }
 
+    /// Removes a note; no-op if it does not exist.
+    pub(super) fn remove(&mut self, note: &Note) {
+        self.0.remove(note);
+    }
+
     /// Removes the notes about these lines.
     pub(super) fn remove_lines(&mut self, lines: &BTreeSet<usize>) {
         self.0.retain(|note| !lines.contains(&note.line));

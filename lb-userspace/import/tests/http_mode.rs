@@ -489,13 +489,52 @@ fn an_http_check_has_the_protocol_of_its_server_unless_it_names_another() {
 #[test]
 fn the_comments_on_ignored_lines_hold_for_this_mode() {
     let imported = convert(&format!(
-        "listen web\n mode http\n bind *:80\n option forwardfor\n option http-server-close
+        "listen web\n mode http\n bind *:80\n option forwardfor\n option http-keep-alive
         timeout http-request 10s\n {SERVERS}"
     ));
     assert_eq!(imported.service.mode, Mode::Http);
-    for directive in ["option http-server-close:", "timeout http-request 10s:"] {
+    for directive in ["option http-keep-alive:", "timeout http-request 10s:"] {
         let mut lines = imported.text.lines();
         let comment = lines.find(|line| line.contains(directive)).unwrap();
         assert!(comment.contains("the mode `http`"), "{comment}");
     }
+}
+
+#[test]
+fn a_dropped_line_is_judged_for_the_mode_of_its_service() {
+    let is_marked = |global: &str, bind: &str, line: &str, word: &str| {
+        let text = format!(
+            "global\n {global}\ndefaults\n mode http\n {line}\nlisten a\n bind :80 {bind}\n {SERVERS}\n"
+        );
+        assert!(import_directly(inputs(&text), [].into()).is_ok(), "{text}");
+        let text = convert(&text).text;
+        let notes = Vec::from_iter(text.lines().filter(|it| it.contains(word)));
+        assert_eq!(notes.len(), 1, "{text}");
+        notes[0].starts_with("# !")
+    };
+    let (layer_4, http, tls) = ("", "\n option forwardfor", "ssl crt /a.pem");
+    for (line, expected) in [
+        ("option accept-invalid-http-response", [false, true]),
+        ("option accept-invalid-http-request", [false, true]),
+        ("http-reuse never", [false, true]),
+        ("option prefer-last-server", [false, true]),
+        ("default-server max-reuse 0", [false, true]),
+        ("default-server pool-max-conn 0", [false, true]),
+        ("option http-server-close", [true, true]),
+        ("option httpclose", [true, true]),
+        ("retry-on all-retryable-errors", [true, true]),
+        ("default-server pool-max-conn 10", [false, false]),
+        ("http-reuse safe", [false, false]),
+        ("option http-keep-alive", [false, false]),
+        ("timeout http-request 10s", [false, false]),
+        ("errorfile 503 /503.http", [false, false]),
+    ] {
+        let marks = [layer_4, http].map(|bind| is_marked("", bind, line, line));
+        assert_eq!(marks, expected, "{line}");
+    }
+    let reverted = format!("{http}\n http-reuse always");
+    assert!(!is_marked("", &reverted, "http-reuse never", "reuse never"));
+    let line = "issuers-chain-path /chains";
+    let marks = [layer_4, http, tls].map(|bind| is_marked(line, bind, "", line));
+    assert_eq!(marks, [false, false, true]);
 }

@@ -23,6 +23,8 @@ struct Row {
     effect: String,
     #[serde(default, rename = "needs_http")]
     _needs_http: bool,
+    in_http_mode: Option<String>,
+    with_tls: Option<String>,
     replacement: Option<String>,
     #[serde(default)]
     remark: String,
@@ -55,10 +57,16 @@ impl Row {
             "invalid" => ("none", "**invalid**: "),
             _ => ("none", ""),
         };
-        let notes = match self.remark.as_str() {
+        let mut notes = match self.remark.as_str() {
             "" => "converted directly".to_owned(),
             remark => format!("{mark}{remark}"),
         };
+        for (case, warning) in [
+            ("In the mode `http`", self.in_http_mode),
+            ("With `tls`", self.with_tls),
+        ] {
+            notes.extend(warning.map(|warning| format!(". {case}: **!** {warning}")));
+        }
         [code_list(&self.directives), replacement.to_owned(), notes]
     }
 }

@@ -203,6 +203,9 @@ pub(super) fn set_mode(
     versions::report(bind, backends, pool, notes);
     if choice.has_reads || header.is_some() || converts_tls || choice.improves && has_streams {
         select(frontend, backends, service, notes);
+        for loss in all.iter().flat_map(|section| &section.http_losses) {
+            loss.report(notes);
+        }
         service.keys.reads = pool.reads;
         if let Some(header) = header {
             header.apply(service);

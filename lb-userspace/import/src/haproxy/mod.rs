@@ -3,6 +3,7 @@
 mod access;
 mod address_files;
 mod backends;
+mod by_mode;
 mod check;
 mod conditional_blocks;
 mod conditions;
@@ -131,6 +132,7 @@ pub(super) fn read(text: &str, options: &ImportOptions) -> Result<SourceConfig, 
         targets: 0,
     };
     builder.run()?;
+    by_mode::report_global(&sections, &mut source);
     tracking::resolve_tracked_states(&proxies, &mut source);
     Ok(source)
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::by_mode::HttpLoss;
 use super::check::CheckLines;
 use super::conditions::{Subject, find_subject};
 use super::forwarded_for::HeaderRule;
@@ -36,6 +37,8 @@ pub(super) struct Proxy {
     pub(super) forwarded_for_rules: Vec<Line>,
     /// The `http-request` lines that set `X-Forwarded-Proto`.
     pub(super) forwarded_proto_rules: Vec<Line>,
+    /// The dropped lines that matter in the mode `http`.
+    pub(super) http_losses: Vec<HttpLoss>,
     /// The line `cookie`.
     pub(super) cookie: Option<Line>,
     pub(super) binds: Vec<Line>,
@@ -133,6 +136,7 @@ impl Proxy {
         for line in section.lines.iter().filter(|line| !is_ignored(line)) {
             proxy.add_line(line, &mut defaults, notes);
         }
+        proxy.http_losses = HttpLoss::find_all(section);
         proxy.size_per_port = proxy.measure_size_per_port();
         proxy
     }
@@ -199,7 +203,7 @@ impl Proxy {
         let words = rules.clone().flat_map(|line| &line.words);
         let used_acls = words.filter_map(|word| acls.get(word.trim_start_matches('!')).copied());
         let rules: Size = rules.map(Size::of).chain(used_acls).sum();
-        rules + self.check.size() + Size::words(self.servers.len())
+        rules + self.check.size() + Size::words(self.servers.len() + self.http_losses.len())
     }
 
     fn add_line(&mut self, line: &Line, defaults: &mut ServerOptions, notes: &mut Notes) {
