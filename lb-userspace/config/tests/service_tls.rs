@@ -10,13 +10,17 @@ const CHECKS: &str = "check = { type = 'tcp', tls = { ca_file = '/ca', server_na
                       certificate = '/root', key = '/root.key' } }";
 const VERIFIED: &str = "tls = { certificate = '/api', client_ca_file = '/clients' }";
 
-/// Returns a file with the pool `p` and its service `s`, after testing that printing loses nothing.
-fn parse(pool: &str, service: &str) -> Config {
-    let text = format!(
+/// Returns a file with the pool `p` and its service `s`.
+fn write_file(pool: &str, service: &str) -> String {
+    format!(
         "[pool.p]\nserver = '10.0.0.1:443'\n{pool}
         [service.s]\nlisten = '10.0.0.9:443'\npool = 'p'\nroute = 'any'\nmode = 'http'\n{service}"
-    );
-    let config = Config::parse(&text).unwrap();
+    )
+}
+
+/// Returns the configuration of [`write_file`], after testing that printing loses nothing.
+fn parse(pool: &str, service: &str) -> Config {
+    let config = Config::parse(&write_file(pool, service)).unwrap();
     let printed = Config::parse(&config.to_string()).unwrap();
     assert_eq!(printed.services, config.services, "{config}");
     config
@@ -38,6 +42,7 @@ fn a_port_prefers_http_1_unless_the_file_has_another_order() {
         certificate: file("/api"),
         key: None,
         client_ca_file: Some(file("/clients")),
+        client_crl_file: None,
         alpn: vec![Alpn::Http1, Alpn::Http2],
     };
     assert_eq!(*port(VERIFIED), expected);
@@ -117,6 +122,7 @@ fn programs_write_no_defaults() {
             certificate: file("/api"),
             key: None,
             client_ca_file: None,
+            client_crl_file: None,
             alpn: Vec::new(),
         })),
         server_tls: Some(Arc::default()),
@@ -177,4 +183,34 @@ fn plain_requests_to_the_port_of_checks_with_tls_cause_a_warning() {
     ] {
         assert_eq!(warnings(keys), [""; 0], "{keys}");
     }
+}
+
+#[test]
+fn vault_only_sees_a_certificate_that_is_confirmed_to_have_no_rights() {
+    let own = format!("{VERIFIED}\nserver_tls.certificate = '/own'");
+    for (pool, keys) in [
+        ("system = 'vault'", ""),
+        ("system = 'openbao'", "server_tls.admit_anyone = true"),
+        (
+            "system = 'vault'",
+            "server_tls.refuse_certificate_login = false",
+        ),
+        ("", "server_tls.refuse_certificate_login = true"),
+    ] {
+        let problems = Config::parse(&write_file(pool, &format!("{own}\n{keys}"))).unwrap_err();
+        let message = &problems[0].message;
+        assert!(
+            message.contains("any mount") && message.contains("layer 4"),
+            "{message}"
+        );
+    }
+    let confirmed = format!("{own}\nserver_tls.has_no_rights = true");
+    assert!(server_tls("system = 'vault'", &confirmed).refuses_certificate_login);
+}
+
+#[test]
+fn server_name_can_be_a_uri() {
+    let tls = server_tls("", "server_tls.server_name = 'spiffe://test/{name}'").tls;
+    assert_eq!(tls.server_uri(), Some("spiffe://test/{name}"));
+    assert_eq!(tls.server_name_for("n1"), None);
 }

@@ -71,16 +71,17 @@ fn file(path: impl AsRef<Path>) -> FileReference {
 }
 
 #[test]
-fn the_defaults_of_debian_and_tls_at_both_ends_are_converted_exactly() {
-    let bind = "ssl crt site.pem verify required ca-file clients.pem";
+fn the_defaults_of_debian_and_tls_at_both_ends_are_converted() {
+    let bind = "ssl crt site.pem verify required ca-file clients.pem crl-file revoked.pem";
     let servers = "ssl ca-file ca.pem verifyhost db crt own.pem";
     let text = format!("{DEBIAN}{}", listen(bind, servers, ""));
-    let service = service(&text, Outcome::Exact);
+    let service = service(&text, Outcome::Runs);
     assert_eq!((service.mode, service.retries), (Mode::Http, 0));
     let port = PortTls {
         certificate: file("/etc/ssl/private/site.pem"),
         key: None,
         client_ca_file: Some(file("/etc/ssl/certs/clients.pem")),
+        client_crl_file: Some(file("/etc/ssl/certs/revoked.pem")),
         alpn: vec![Alpn::Http1],
     };
     assert_eq!(*service.tls.unwrap(), port);
@@ -92,6 +93,21 @@ fn the_defaults_of_debian_and_tls_at_both_ends_are_converted_exactly() {
     };
     let servers = service.server_tls.unwrap();
     assert_eq!((&servers.tls, servers.admit_anyone), (&requests, false));
+}
+
+#[test]
+fn a_port_that_verifies_clients_names_those_that_lb_refuses() {
+    let (path, bytes) = ("a".into(), listen(VERIFIED_PORT, "", "").into());
+    let result = import(vec![InputFile { path, bytes }], &ImportOptions::default());
+    assert!(
+        result
+            .unwrap()
+            .text
+            .contains("refuses clients with X.509 v1")
+    );
+    let unverified = listen(&format!("{PORT} crl-file /crl.pem"), "", "");
+    let port = service(&unverified, Outcome::Exact).tls.unwrap();
+    assert_eq!(port.client_crl_file, None);
 }
 
 #[test]
@@ -141,7 +157,6 @@ fn a_port_that_cannot_be_kept_is_invalid_and_stays_closed() {
         "verify optional ca-file /ca.pem",
         "verify required",
         "verify required ca-file @system-ca",
-        "verify required ca-file /ca.pem crl-file /crl.pem",
         "verify required ca-file /ca.pem ca-verify-file /root.pem",
     ] {
         let text = listen(&format!("{PORT} {options}"), "", "");
@@ -219,7 +234,7 @@ fn a_separate_key_is_found() {
         let bind = format!("ssl crt {name} verify required ca-file /clients.pem");
         let servers = format!("{SERVER} crt {name}");
         let text = listen(&bind, &servers, &format!("{global}{line}"));
-        let service = service(&text, Outcome::Exact);
+        let service = service(&text, Outcome::Runs);
         let key = key.map(|name| file(path(name)));
         assert_eq!(service.tls.unwrap().key, key);
         assert_eq!(service.server_tls.unwrap().tls.key, key);

@@ -94,6 +94,7 @@ fn tls_files(config: &Config) -> impl Iterator<Item = &Path> {
             Some(&it.certificate),
             it.key.as_ref(),
             it.client_ca_file.as_ref(),
+            it.client_crl_file.as_ref(),
         ]
     });
     let servers = services.filter_map(|it| Some(&it.server_tls.as_ref()?.tls));

@@ -35,7 +35,7 @@ pub struct Tls {
     /// The private key of the client certificate. If it is `None`, the key is in the file
     /// `certificate`.
     pub key: Option<FileReference>,
-    /// The expected name in the server's certificate. `{name}` stands for the name of the server.
+    /// The expected name or URI in the server's certificate. `{name}` stands for the name of the server.
     /// Defaults to the server's address.
     pub server_name: Option<String>,
     /// Whether the server's certificate is verified. Default true.
@@ -60,11 +60,29 @@ impl Default for Tls {
 
 impl Tls {
     /// Returns the expected name in the certificate of `server`, or `None` if the server's address
-    /// is expected.
+    /// or a URI is expected.
     pub fn server_name_for(&self, server: &str) -> Option<String> {
-        let name = self.server_name.as_ref()?;
-        Some(name.replace(NAME_PLACEHOLDER, server))
+        let name = self.server_name.as_ref().filter(|name| !is_uri(name))?;
+        Some(Self::insert_name(name, server))
     }
+
+    /// Returns `server_name` if it is a URI, such as a SPIFFE ID.
+    pub fn server_uri(&self) -> Option<&str> {
+        self.server_name.as_deref().filter(|name| is_uri(name))
+    }
+
+    /// Returns a value of `server_name` with the name of `server` in place of `{name}`.
+    pub fn insert_name(server_name: &str, server: &str) -> String {
+        server_name.replace(NAME_PLACEHOLDER, server)
+    }
+}
+
+/// Returns true if a `server_name` is a URI. A URL of HTTP does not count: it is a mistake for its host.
+pub(crate) fn is_uri(name: &str) -> bool {
+    let parts = name.split_once("://");
+    let has_scheme = parts
+        .is_some_and(|(scheme, rest)| !matches!(scheme, "" | "http" | "https") && !rest.is_empty());
+    (has_scheme || name.starts_with("urn:")) && name.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// The account that checks use.

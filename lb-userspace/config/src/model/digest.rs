@@ -14,9 +14,10 @@ use super::{ActiveBalancers, Algorithm, Config, Secrets};
 const SHARED_KEYS: [&str; 5] = ["vips", "limits", "timeouts", "snat", "peers"];
 
 /// Keys with the path of a file. Each host can have its own certificates and credentials.
-const FILE_KEYS: [&str; 7] = [
+const FILE_KEYS: [&str; 8] = [
     "ca_file",
     "certificate",
+    "client_crl_file",
     "file",
     "key",
     "key_file",
@@ -77,6 +78,8 @@ fn remove_files(table: &mut Table) {
     if let Some(path @ Value::String(_)) = table.get_mut("client_ca_file") {
         *path = true.into();
     }
+    // This key changes no behaviour, and a peer of an earlier release cannot have it.
+    table.remove("has_no_rights");
     table.retain(|key, value| {
         !(FILE_KEYS.contains(&key) && value.as_str().is_some_and(|path| path.starts_with('/')))
     });

@@ -19,6 +19,8 @@ pub struct PortTls {
     pub key: Option<FileReference>,
     /// Clients need a certificate of these CAs.
     pub client_ca_file: Option<FileReference>,
+    /// Revocation lists for the clients, in addition to those in `client_ca_file`.
+    pub client_crl_file: Option<FileReference>,
     /// The versions of HTTP, in the order of preference. Only empty in
     /// [`ServiceKeys`](super::ServiceKeys), for a file without this key.
     pub alpn: Vec<Alpn>,
@@ -49,6 +51,9 @@ pub struct ServerTls {
     /// True if clients without a certificate may use the certificate in `tls`.
     #[serde(skip_serializing_if = "Not::not")]
     pub admit_anyone: bool,
+    /// True if the operator has confirmed that the servers give the certificate in `tls` no rights.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub has_no_rights: bool,
     /// True if the servers would log each client in with the certificate in `tls`, at `/v1/auth/cert`.
     #[serde(rename = "refuse_certificate_login", skip_serializing_if = "Not::not")]
     pub refuses_certificate_login: bool,

@@ -8,7 +8,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use crate::model::credentials::{
-    FileReference, Header, HeaderSource, NAME_PLACEHOLDER, RESERVED_HEADERS, Tls,
+    FileReference, Header, HeaderSource, NAME_PLACEHOLDER, RESERVED_HEADERS, Tls, is_uri,
     parse_header_value,
 };
 use crate::parser::fields::{Fields, Value, type_name};
@@ -141,12 +141,12 @@ fn read_header_value<'a>(
 fn server_name(value: &DeValue<'_>) -> Result<String, String> {
     let text = value::text(value)?;
     let example = text.replace(NAME_PLACEHOLDER, "n1");
-    if rustls_pki_types::ServerName::try_from(example.as_str()).is_ok() {
+    if is_uri(text) || rustls_pki_types::ServerName::try_from(example.as_str()).is_ok() {
         return Ok(text.to_owned());
     }
     Err(format!(
         "\"{text}\" is not a host name; write the name in the certificate, for example \
-         \"db1.example.com\" or \"{{name}}.example.com\""
+         \"db1.example.com\", \"{{name}}.example.com\" or \"spiffe://example.com/db\""
     ))
 }
 

@@ -16,6 +16,12 @@ pub(super) fn read_port(fields: &mut Fields<'_>) -> Option<Arc<PortTls>> {
     let certificate = table.read_required("certificate", "certificate = \"FILE\"", parse_path);
     let key = table.read_spanned("key", parse_path);
     let client_ca_file = table.read_spanned("client_ca_file", parse_path);
+    let client_crl_file = table.read_spanned("client_crl_file", parse_path);
+    if let (Some(file), false) = (&client_crl_file, table.peek("client_ca_file").is_some()) {
+        let reason = "client_crl_file: no effect without the CAs of the clients; add client_ca_file = \
+                      \"FILE\", or remove it";
+        table.report(&file.span(), reason);
+    }
     let mut alpn = Vec::new();
     for protocol in table.read_list("alpn", value::word::<Alpn>) {
         if alpn.contains(protocol.get_ref()) {
@@ -35,6 +41,7 @@ pub(super) fn read_port(fields: &mut Fields<'_>) -> Option<Arc<PortTls>> {
         certificate: file_reference(certificate?),
         key: key.map(file_reference),
         client_ca_file: client_ca_file.map(file_reference),
+        client_crl_file: client_crl_file.map(file_reference),
         alpn,
     }))
 }
@@ -73,10 +80,12 @@ fn inherit(own: &mut Tls, checks: &Tls) {
 
 fn read_table(mut table: Fields<'_>, verifies_clients: bool) -> ServerTls {
     let tls = read_tls_keys(&mut table);
+    let has_no_rights = table.read("has_no_rights", value::boolean);
     let mut flag = |key| table.read(key, value::boolean).unwrap_or_default();
     let servers = ServerTls {
         tls,
         admit_anyone: flag("admit_anyone"),
+        has_no_rights: has_no_rights == Some(true),
         refuses_common_name: flag("refuse_common_name"),
         refuses_certificate_login: flag("refuse_certificate_login"),
     };
@@ -87,6 +96,13 @@ fn read_table(mut table: Fields<'_>, verifies_clients: bool) -> ServerTls {
             let reason = "certificate: the servers would accept each client of this port with it; \
                           verify the clients with tls.client_ca_file, or add admit_anyone = true if \
                           the servers give this certificate no rights";
+            table.report(&span, reason);
+        }
+        if !has_no_rights.unwrap_or(!servers.refuses_certificate_login) {
+            let reason = "certificate: any mount of Vault's method `cert` could give each client the \
+                          rights of lb; use the ports at layer 4, without mode = \"http\", or write \
+                          server_tls.has_no_rights = true into the file if no role of any such mount \
+                          trusts this certificate or its CA";
             table.report(&span, reason);
         }
     } else if servers.admit_anyone && !table.has_similar_key("certificate") {

@@ -60,7 +60,7 @@ impl GlobalTls {
         }
     }
 
-    /// Returns the file of a `ca-file`.
+    /// Returns the file of a `ca-file` or a `crl-file`.
     pub(super) fn ca_file(&self, name: &str) -> FileReference {
         self.authorities.join(name).as_path().into()
     }
@@ -145,10 +145,30 @@ pub(super) fn read_port(bind: &Line, global: &GlobalTls, notes: &mut Notes) -> O
         }
         global.ca_file(name.unwrap_or(MISSING_FILE))
     });
+    let list = values("crl-file")
+        .pop()
+        .filter(|_| client_ca_file.is_some());
+    let mut mention = |option: &str, reason: &str| {
+        notes.warn_minor(
+            bind.number,
+            format!("{option} of `{}`", bind.summary()),
+            reason,
+        );
+    };
+    if client_ca_file.is_some() {
+        let reason = "`lb` refuses clients with X.509 v1, which `openssl x509 -req` makes before version \
+                      3.2, or with CA:TRUE. Issue them again, or add them to `tls.client_ca_file`";
+        mention("verify", reason);
+    }
+    if list.is_some() {
+        let reason = "`lb` also admits the clients of a CA whose list is missing or outdated";
+        mention("crl-file", reason);
+    }
     Some(PortTls {
         certificate,
         key,
         client_ca_file,
+        client_crl_file: list.map(|name| global.ca_file(name)),
         alpn: Vec::new(),
     })
 }

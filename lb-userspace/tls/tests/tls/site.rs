@@ -8,7 +8,7 @@ use std::{fs, thread};
 use lb_config::{Alpn, Config, FileReference, PortTls, ServerTls, Service, Tls};
 use lb_tls::rustls::client::Resumption;
 use lb_tls::rustls::{ClientConfig, ClientConnection, Connection, Error, ServerConnection};
-use lb_tls::{KeyPair, Port, Servers, Services, Verifier, client_config};
+use lb_tls::{Failure, KeyPair, Port, Servers, Services, Verifier, client_config};
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer};
 use tempfile::TempDir;
 
@@ -40,6 +40,29 @@ impl Site {
         };
         site.write("ca", &certificate.pem());
         site
+    }
+
+    /// Returns a site whose port has these contents in `client_ca_file`.
+    pub fn with_clients(cas: &str) -> Self {
+        let mut site = Self::new();
+        site.issue("port", "localhost");
+        site.write("clients", cas);
+        site.set_port("port", None, Some("clients"));
+        site
+    }
+
+    /// Returns why the port refuses a client with this certificate and key, or "" if it admits it.
+    pub fn refuse(&self, client: &str) -> String {
+        self.write("client", client);
+        let services = self.start();
+        match connect(&self.client(Some("client")), &port(&services)) {
+            Ok(_) => String::new(),
+            Err(Failed::Client(error)) => panic!("{error}"),
+            Err(Failed::Server(error)) => {
+                port(&services).count_failure([10, 0, 0, 9].into(), Failure::Tls(&error));
+                services.report().concerns.pop().unwrap().mend
+            }
+        }
     }
 
     pub fn file(&self, name: &str) -> FileReference {
@@ -80,6 +103,7 @@ impl Site {
             certificate: self.file(certificate),
             key: key.map(|name| self.file(name)),
             client_ca_file: client_cas.map(|name| self.file(name)),
+            client_crl_file: None,
             alpn: vec![Alpn::Http1, Alpn::Http2],
         }));
     }
@@ -97,8 +121,8 @@ impl Site {
         self.service().server_tls = Some(Arc::new(ServerTls {
             tls,
             admit_anyone: true,
-            refuses_certificate_login: false,
             refuses_common_name,
+            ..ServerTls::default()
         }));
     }
 

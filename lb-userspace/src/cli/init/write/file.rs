@@ -213,6 +213,7 @@ fn port_tls(access: &AccessOptions) -> Option<PortTls> {
         certificate: access.http_certificate.as_deref()?.into(),
         key: access.http_key.as_deref().map(Into::into),
         client_ca_file: access.http_client_ca.as_deref().map(Into::into),
+        client_crl_file: None,
         alpn: Vec::new(),
     })
 }

@@ -134,7 +134,7 @@ fn no_client_logs_in_to_vault_with_the_certificate_of_lb() {
     site.agent.write_file(&format!(
         "hook = 'none'\nweb.listen = 'none'\npool.p = {{ system = 'vault', server = '{server}' }}
         [service.s]\nlisten = '{listen}'\npool = 'p'\n{TO_LEADER}
-        server_tls = {{ ca_file = {:?}, certificate = {own:?}, admit_anyone = true }}",
+        server_tls = {{ ca_file = {:?}, certificate = {own:?}, admit_anyone = true, has_no_rights = true }}",
         site.agent.path("ca.pem")
     ));
     site.agent.lb(&["reload"]);
