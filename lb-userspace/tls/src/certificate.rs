@@ -6,7 +6,10 @@ use chrono::{DateTime, Utc};
 use lb_api::{CertificateStatus, printable};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, Error};
-use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Version};
+use x509_parser::num_bigint::BigUint;
+use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate, X509Version};
+
+use crate::signature::{Signed, quote_name};
 
 /// What the rules need to know about a certificate.
 #[derive(Clone, Debug)]
@@ -14,12 +17,20 @@ pub(crate) struct Summary {
     pub(crate) validity: Validity,
     /// The SubjectPublicKeyInfo, in DER.
     pub(crate) public_key: Vec<u8>,
+    /// The name of the subject, in the form of [`Signed::issuer_text`].
+    pub(crate) subject_text: String,
+    pub(crate) serial: BigUint,
+    pub(crate) signed: Signed,
+    /// The URIs in `subjectAltName`.
+    pub(crate) uris: Vec<String>,
     /// The CN of the subject, for messages.
     pub(crate) common_name: Option<String>,
     /// True if `subjectAltName` has a host name, an address or a URI.
     pub(crate) has_alternative_name: bool,
     pub(crate) is_version_1: bool,
     pub(crate) is_ca: bool,
+    /// True if OpenSSL accepts the certificates that this one has signed, once it is trusted.
+    pub(crate) can_issue: bool,
     pub(crate) is_self_signed: bool,
     /// False if `extendedKeyUsage` excludes servers.
     pub(crate) is_for_servers: bool,
@@ -30,7 +41,9 @@ pub(crate) struct Summary {
 impl Summary {
     /// Returns `None` if the certificate cannot be parsed.
     pub(crate) fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+        let ([], parsed) = X509Certificate::from_der(certificate).ok()? else {
+            return None;
+        };
         let common_name = parsed.subject().iter_common_name().next();
         let names = parsed.subject_alternative_name().ok().flatten();
         let mut names = names.iter().flat_map(|it| &it.value.general_names);
@@ -39,7 +52,29 @@ impl Summary {
             .ok()
             .flatten()
             .map(|it| it.value);
+        let uris = names.clone().filter_map(|name| match name {
+            GeneralName::URI(uri) => Some((*uri).to_owned()),
+            _ => None,
+        });
+        let (is_version_1, is_self_signed) = (
+            parsed.version() == X509Version::V1,
+            parsed.subject() == parsed.issuer(),
+        );
+        let key_usage = parsed.key_usage().ok().flatten();
+        let may_sign = key_usage.map(|it| it.value.key_cert_sign());
+        let (message, signature) = (
+            parsed.tbs_certificate.as_ref(),
+            &parsed.signature_value.data,
+        );
         Some(Self {
+            subject_text: quote_name(parsed.subject()),
+            serial: parsed.serial.clone(),
+            signed: Signed::new(parsed.issuer(), message, signature),
+            uris: uris.collect(),
+            can_issue: match parsed.basic_constraints() {
+                Ok(None) => may_sign.unwrap_or(is_version_1 && is_self_signed),
+                _ => parsed.is_ca() && may_sign != Some(false),
+            },
             validity: Validity::of_parsed(&parsed)?,
             public_key: parsed.public_key().raw.to_vec(),
             common_name: common_name.map(|it| printable(&String::from_utf8_lossy(it.as_slice()))),
@@ -49,12 +84,17 @@ impl Summary {
                     GeneralName::DNSName(_) | GeneralName::IPAddress(_) | GeneralName::URI(_)
                 )
             }),
-            is_version_1: parsed.version() == X509Version::V1,
+            is_version_1,
             is_ca: parsed.is_ca(),
-            is_self_signed: parsed.subject() == parsed.issuer(),
+            is_self_signed,
             is_for_servers: usage.is_none_or(|it| it.any || it.server_auth),
             is_for_clients: usage.is_none_or(|it| it.any || it.client_auth),
         })
+    }
+
+    /// Returns true if both have the same name and key, and so are valid for the same certificates.
+    pub(crate) fn is_same_ca(&self, other: &Self) -> bool {
+        self.subject_text == other.subject_text && self.public_key == other.public_key
     }
 }
 
@@ -78,13 +118,9 @@ impl Validity {
 
     fn of_parsed(parsed: &X509Certificate<'_>) -> Option<Self> {
         let validity = parsed.validity();
-        let to_time = |seconds: i64| {
-            // There are no certificates from before 1970.
-            UNIX_EPOCH.checked_add(Duration::from_secs(seconds.try_into().unwrap_or(0)))
-        };
         Some(Self {
-            not_before: to_time(validity.not_before.timestamp())?,
-            not_after: to_time(validity.not_after.timestamp())?,
+            not_before: to_system_time(validity.not_before)?,
+            not_after: to_system_time(validity.not_after)?,
         })
     }
 
@@ -96,6 +132,27 @@ impl Validity {
             .duration_since(self.not_before)
             .unwrap_or_default();
         SystemTime::now() + WARNING_PERIOD.min(lifetime / 5) > self.not_after
+    }
+
+    pub(crate) fn contains(self, time: SystemTime) -> bool {
+        (self.not_before..=self.not_after).contains(&time)
+    }
+
+    /// Returns "expired on …" or "is not valid before …", or `None` if the period contains `time`.
+    pub(crate) fn describe_invalid(self, time: SystemTime) -> Option<String> {
+        if time > self.not_after {
+            return Some(format!("expired on {}", format_time(self.not_after)));
+        }
+        (time < self.not_before)
+            .then(|| format!("is not valid before {}", format_time(self.not_before)))
+    }
+
+    /// Like [`Self::describe_invalid`] for the present, but also returns "expires on …" if that is soon.
+    pub(crate) fn describe_problem(self) -> Option<String> {
+        self.describe_invalid(SystemTime::now()).or_else(|| {
+            self.expires_soon()
+                .then(|| format!("expires on {}", format_time(self.not_after)))
+        })
     }
 
     /// Returns the end of the period for the API.
@@ -130,7 +187,16 @@ impl Validity {
     }
 }
 
-/// Returns the date in UTC, for example `2026-12-01`.
-pub fn format_date(time: SystemTime) -> String {
-    DateTime::<Utc>::from(time).format("%Y-%m-%d").to_string()
+pub(crate) fn to_system_time(time: ASN1Time) -> Option<SystemTime> {
+    // There are no certificates from before 1970.
+    UNIX_EPOCH.checked_add(Duration::from_secs(
+        time.timestamp().try_into().unwrap_or(0),
+    ))
+}
+
+/// Returns a time for messages, for example `2026-12-01 08:30:00 UTC`.
+pub fn format_time(time: SystemTime) -> String {
+    DateTime::<Utc>::from(time)
+        .format("%Y-%m-%d %H:%M:%S UTC")
+        .to_string()
 }

@@ -1,12 +1,15 @@
 //! The agent's TLS: for the checks, Kubernetes, the web port and the mode `http`.
 //!
-//! - `text_file`, `pem` and `certificate` read files, and `rules` rejects those that do not suit their use
+//! - `text_file`, `sections`, `pem`, `certificate`, `chain` and `revocation` read files
+//! - `rules` rejects files that do not suit their use
 //! - `renewal` reads them again after a change
-//! - `provider` and `p521` have the algorithms, and `verify` verifies servers
+//! - `provider`, `p521` and `signature` have the algorithms; `verify` verifies servers, and `clients` clients
 //! - `port`, `servers` and `service` are the two ends of the services in the mode `http`
-//! - `explain` and `report` describe failures
+//! - `explain`, `warning` and `report` describe failures
 
 mod certificate;
+mod chain;
+mod clients;
 mod explain;
 mod names;
 mod p521;
@@ -15,14 +18,18 @@ mod port;
 mod provider;
 mod renewal;
 mod report;
+mod revocation;
 mod rules;
+mod sections;
 mod servers;
 mod service;
+mod signature;
 mod text_file;
 mod verify;
+mod warning;
 mod web;
 
-pub use certificate::{Validity, format_date};
+pub use certificate::{Validity, format_time};
 pub use explain::{explain_tls_error, is_about_client_certificate};
 pub use names::alternative_names;
 pub use pem::{KeyPair, read_certificates};
@@ -36,4 +43,5 @@ pub use servers::{Servers, expected_name};
 pub use service::{ServiceTls, Services};
 pub use text_file::{FileError, read_file};
 pub use verify::Verifier;
+use warning::Warning;
 pub use web::WebCertificate;

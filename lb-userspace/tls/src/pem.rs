@@ -9,9 +9,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SigningKey};
 
 use crate::certificate::Summary;
-use crate::{FileError, crypto_provider, format_date, read_file};
+use crate::chain::select_path;
+use crate::sections::Sections;
+use crate::{FileError, Validity, Warning, crypto_provider, format_time};
 
-/// A new certificate may begin this much in the future, because the clock of its CA can be ahead.
+/// At the start, a certificate may begin this much in the future, because the clock of its CA can be ahead.
 const CLOCK_TOLERANCE: Duration = Duration::from_mins(1);
 
 /// Reads the certificates in a file. There is at least one.
@@ -19,45 +21,20 @@ const CLOCK_TOLERANCE: Duration = Duration::from_mins(1);
 /// # Errors
 /// The file cannot be used.
 pub fn read_certificates(file: &FileReference) -> Result<Vec<CertificateDer<'static>>, FileError> {
-    parse_certificates(file, &read_file(file)?)
-}
-
-fn parse_certificates(
-    file: &FileReference,
-    bytes: &[u8],
-) -> Result<Vec<CertificateDer<'static>>, FileError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
-    let why = match found {
-        Ok(found) if !found.is_empty() => return Ok(found),
-        _ if is_der(bytes) => {
-            "is binary, but lb reads PEM; convert DER with `openssl x509 -inform der -in FILE -out \
-             NEW`, or PKCS#12 with `openssl pkcs12 -nodes -in FILE -out NEW`"
-        }
-        Ok(_) => {
-            "contains no certificate; in PEM format, it starts with -----BEGIN CERTIFICATE-----"
-        }
-        // The text of the error can quote a line of a private key.
-        Err(_) => "is not valid PEM: a section is incomplete or damaged; copy the file again",
-    };
-    Err(FileError::in_file(file, why))
-}
-
-/// Returns true if `bytes` begin with a SEQUENCE of ASN.1, and are no text.
-fn is_der(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&0x30) && str::from_utf8(bytes).is_err()
+    Ok(Sections::read(file)?.certificates)
 }
 
 /// `is_separate` is false if `file` also has the certificate.
 fn parse_key(
     file: &FileReference,
-    bytes: &[u8],
+    section: Option<String>,
     is_separate: bool,
 ) -> Result<Arc<dyn SigningKey>, FileError> {
-    let key = PrivateKeyDer::from_pem_slice(bytes).map_err(|_| {
-        let why = if is_encrypted(bytes) {
-            ENCRYPTED_KEY
-        } else if is_der(bytes) {
-            "is binary, but lb reads PEM; convert DER with `openssl pkey -inform der -in FILE -out NEW`"
+    let section = section.unwrap_or_default();
+    let key = PrivateKeyDer::from_pem_slice(section.as_bytes()).map_err(|_| {
+        // PKCS#8 has this word in its label, and the older format of OpenSSL in a header.
+        let why = if section.contains("ENCRYPTED") {
+            "has an encrypted private key; remove its password with `openssl pkey -in FILE -out NEW`"
         } else if is_separate {
             "contains no private key in PEM format; set key to the file with -----BEGIN PRIVATE KEY-----"
         } else {
@@ -73,20 +50,15 @@ fn parse_key(
     })
 }
 
-const ENCRYPTED_KEY: &str =
-    "has an encrypted private key; remove its password with `openssl pkey -in FILE -out NEW`";
-
-/// Returns true for an encrypted key in PKCS#8, or in the older format of OpenSSL.
-fn is_encrypted(bytes: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(bytes);
-    text.contains("BEGIN ENCRYPTED") || text.contains("4,ENCRYPTED")
-}
-
 /// A certificate with its intermediate certificates and its private key.
 #[derive(Debug)]
 pub struct KeyPair {
     certified: Arc<CertifiedKey>,
     pub(crate) summary: Summary,
+    /// The issuers in the file that peers need. Of two alternatives, this has the longer-lived one.
+    issuers: Vec<Summary>,
+    /// About the parts of the files that have no effect.
+    pub(crate) warnings: Vec<Warning>,
     /// The file of the certificate.
     pub(crate) file: FileReference,
 }
@@ -97,20 +69,20 @@ impl KeyPair {
     /// # Errors
     /// A file cannot be used, or the key is not that of the first certificate.
     pub fn read(file: &FileReference, key: Option<&FileReference>) -> Result<Self, FileError> {
-        let bytes = read_file(file)?;
-        // The headers of the older format are no valid PEM.
-        let chain =
-            parse_certificates(file, &bytes).map_err(|error| match is_encrypted(&bytes) {
-                true => FileError::in_file(file, ENCRYPTED_KEY),
-                false => error,
-            })?;
+        let (sections, own_key) = Sections::read_with_key(file)?;
+        let mut warnings = sections.warn_about_unused();
         let private_key = match key {
-            Some(key) => parse_key(key, &read_file(key)?, true)?,
-            None => parse_key(file, &bytes, false)?,
+            Some(key) => {
+                let (others, section) =
+                    Sections::read_any(key, "`openssl pkey -inform der -in FILE -out NEW`")?;
+                warnings.extend(others.warn_about_unused());
+                warnings
+                    .extend(others.warn_about_certificates(&sections.certificates, "certificate"));
+                parse_key(key, section, true)?
+            }
+            None => parse_key(file, own_key, false)?,
         };
-        let summaries: Option<Vec<_>> = chain.iter().map(Summary::of).collect();
-        let damaged = || FileError::in_file(file, "has a damaged certificate; copy the file again");
-        let mut summaries = summaries.ok_or_else(damaged)?;
+        let (chain, mut summaries) = (sections.certificates, sections.summaries);
         // `CertifiedKey::keys_match` cannot parse X.509 v1, which servers accept from their clients.
         let public_key = private_key.public_key();
         let fits = |it: &Summary| {
@@ -121,7 +93,13 @@ impl KeyPair {
         match summaries.iter().position(fits) {
             Some(0) => Ok(Self {
                 certified: Arc::new(CertifiedKey::new(chain, private_key)),
+                issuers: select_path(&summaries)
+                    .into_iter()
+                    .skip(1)
+                    .cloned()
+                    .collect(),
                 summary: summaries.swap_remove(0),
+                warnings,
                 file: file.clone(),
             }),
             Some(index) => {
@@ -169,11 +147,55 @@ impl KeyPair {
         self.certified.cert == other.certified.cert
     }
 
-    /// Returns a warning if the certificate expires soon.
+    /// Returns the certificate of the chain that expires first, and its name for messages.
+    pub(crate) fn first_to_expire(&self) -> (Validity, String) {
+        let issuer = self.issuers.iter().min_by_key(|it| it.validity.not_after);
+        match issuer.filter(|it| it.validity.not_after < self.summary.validity.not_after) {
+            Some(issuer) => (
+                issuer.validity,
+                format!("CA certificate {}", issuer.subject_text),
+            ),
+            None => (self.summary.validity, "certificate".to_owned()),
+        }
+    }
+
+    /// Returns a warning if the certificate or one of its issuers expires soon.
     pub fn expiry_warning(&self) -> Option<String> {
-        let validity = Some(self.summary.validity).filter(|it| it.expires_soon())?;
-        let (file, date) = (self.file.path.display(), format_date(validity.not_after));
-        Some(format!("the certificate in {file} expires on {date}"))
+        let (validity, name) = self.first_to_expire();
+        let state = validity
+            .describe_problem()
+            .filter(|_| validity.expires_soon())?;
+        Some(format!(
+            "the {name} in {} {state}",
+            self.file.path.display()
+        ))
+    }
+
+    /// Tests whether this pair may replace `old` in a renewal.
+    ///
+    /// # Errors
+    /// It has expired, or peers would reject its dates while they accept those of `old`.
+    pub fn check_renewal(&self, old: &Self) -> Result<(), FileError> {
+        self.check_dates()?;
+        match (self.describe_invalid(), old.describe_invalid()) {
+            (Some(why), None) => Err(FileError::in_file(&self.file, &why)),
+            _ => Ok(()),
+        }
+    }
+
+    fn describe_invalid(&self) -> Option<String> {
+        let now = SystemTime::now();
+        [&self.summary]
+            .into_iter()
+            .chain(&self.issuers)
+            .find_map(|it| {
+                let (name, state) = (&it.subject_text, it.validity.describe_invalid(now)?);
+                let fix = match it.validity.not_after < now {
+                    true => "renew it",
+                    false => "lb uses it from then on",
+                };
+                Some(format!("has the certificate {name}, which {state}; {fix}"))
+            })
     }
 
     /// Tests whether the certificate is valid now.
@@ -183,10 +205,10 @@ impl KeyPair {
     pub fn check_dates(&self) -> Result<(), FileError> {
         let (validity, now) = (self.summary.validity, SystemTime::now());
         let why = if validity.not_after < now {
-            let date = format_date(validity.not_after);
+            let date = format_time(validity.not_after);
             format!("has a certificate that expired on {date}; renew it")
         } else if validity.not_before > now + CLOCK_TOLERANCE {
-            let date = format_date(validity.not_before);
+            let date = format_time(validity.not_before);
             format!(
                 "has a certificate that is not valid before {date}; check the clock of this host"
             )

@@ -10,21 +10,23 @@ use parking_lot::Mutex;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{
     DigitallySignedStruct, DistinguishedName, Error, ServerConfig, ServerConnection,
     SignatureScheme,
 };
 
+use crate::clients::{ClientCaFile, ClientCas};
 use crate::explain::explain_client_error;
 use crate::provider::{
     crypto_provider, offered_protocols, prefers_large_curve, provider_without_large_curves,
 };
 use crate::report::{Counters, REQUESTS_MANUAL};
-use crate::rules::{ClientCaFile, PairFiles};
+use crate::rules::PairFiles;
 use crate::service::is_same;
-use crate::{Failure, FileError, Renewed, Report, Validity};
+use crate::signature::{verify_tls12, verify_tls13};
+use crate::{Failure, FileError, Renewed, Report};
 
 /// How long the status shows the last client whose handshake has failed.
 const NOTE_TIME: Duration = Duration::from_mins(1);
@@ -40,7 +42,7 @@ pub struct Port {
 
 /// The settings for as long as their tickets may be used. A resumed handshake verifies no certificate,
 /// and gets a new ticket. So a client would keep its access for ever, unless the key of the tickets
-/// changes with the CAs, and when the certificate of a client expires.
+/// changes with the CAs and their revocation lists, and when a certificate or CA of a client expires.
 struct TicketPeriod {
     usual: Arc<ServerConfig>,
     /// The same, for a client that prefers P-384 or P-521.
@@ -67,14 +69,12 @@ impl Port {
     /// Returns the port that follows `old` in a reload. It is `old` if nothing has changed, so that its
     /// tickets stay valid.
     pub(crate) fn succeed(&self, old: &Arc<Self>) -> Arc<Self> {
-        if self.alpn == old.alpn
-            && self.pair.is_same(&old.pair)
-            && is_same(&self.client_cas, &old.client_cas)
-        {
+        let keeps_pair = self.pair.is_same(&old.pair);
+        if self.alpn == old.alpn && keeps_pair && is_same(&self.client_cas, &old.client_cas) {
             return Arc::clone(old);
         }
         Arc::new(Self {
-            pair: Arc::clone(&self.pair),
+            pair: Arc::clone(if keeps_pair { &old.pair } else { &self.pair }),
             client_cas: self.client_cas.clone(),
             alpn: self.alpn.clone(),
             tickets: Mutex::default(),
@@ -113,11 +113,7 @@ impl Port {
     }
 
     fn begin_period(&self) -> Result<TicketPeriod, Error> {
-        let clients = self
-            .client_cas
-            .as_deref()
-            .map(ClientVerifier::start)
-            .transpose()?;
+        let clients = self.client_cas.as_deref().map(ClientVerifier::start);
         let ticketer = Ticketer::new()?;
         let configure = |provider| {
             let builder = ServerConfig::builder_with_provider(provider)
@@ -166,6 +162,7 @@ impl Port {
         report.add_pair(&self.pair);
         if let Some(cas) = &self.client_cas {
             report.add_problem(cas);
+            report.add_warnings(&cas.get().warnings());
             if let Some(validity) = cas.get().next_expiry() {
                 report.add_certificate(
                     Some(service),
@@ -186,29 +183,30 @@ impl Port {
     }
 }
 
-/// Verifies clients, and remembers when the first of their certificates expires.
+/// Verifies clients, and remembers when the first of their certificates or CAs expires.
 #[derive(Debug)]
 struct ClientVerifier {
-    inner: Arc<dyn ClientCertVerifier>,
+    cas: Arc<ClientCas>,
+    subjects: Vec<DistinguishedName>,
     first_expiry: Mutex<Option<SystemTime>>,
 }
 
 impl ClientVerifier {
     /// Returns the version of the CAs, and a verifier that uses them.
-    fn start(cas: &Renewed<ClientCaFile>) -> Result<(u64, Arc<Self>), Error> {
-        let (version, roots) = (cas.version(), Arc::clone(&cas.get().roots));
-        let inner = WebPkiClientVerifier::builder_with_provider(roots, crypto_provider()).build();
+    fn start(cas: &Renewed<ClientCaFile>) -> (u64, Arc<Self>) {
+        let (version, cas) = (cas.version(), cas.get());
         let verifier = Self {
-            inner: inner.map_err(|error| Error::General(error.to_string()))?,
+            subjects: cas.roots.subjects(),
+            cas,
             first_expiry: Mutex::default(),
         };
-        Ok((version, Arc::new(verifier)))
+        (version, Arc::new(verifier))
     }
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
+        &self.subjects
     }
 
     fn verify_client_cert(
@@ -217,14 +215,10 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self
-            .inner
-            .verify_client_cert(end_entity, intermediates, now)?;
-        if let Some(Validity { not_after, .. }) = Validity::of(end_entity) {
-            let mut first = self.first_expiry.lock();
-            *first = Some(first.map_or(not_after, |first| first.min(not_after)));
-        }
-        Ok(verified)
+        let end = self.cas.verify(end_entity, intermediates, now)?;
+        let mut first = self.first_expiry.lock();
+        *first = Some(first.map_or(end, |first| first.min(end)));
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -233,7 +227,7 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, cert, dss)
+        verify_tls12(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -242,10 +236,12 @@ impl ClientCertVerifier for ClientVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, cert, dss)
+        verify_tls13(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
+        crypto_provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }

@@ -132,12 +132,12 @@ impl<S: Source> Renewed<S> {
         &self.source
     }
 
-    /// Returns true if both have the same settings, and the same contents.
+    /// Returns true if both have the same settings, and a renewal would keep the contents of `other`.
     pub(crate) fn is_same(&self, other: &Self) -> bool
     where
         S: PartialEq,
     {
-        self.source == other.source && matches!(S::replaces(&self.get(), &other.get()), Ok(false))
+        self.source == other.source && !matches!(S::replaces(&self.get(), &other.get()), Ok(true))
     }
 }
 

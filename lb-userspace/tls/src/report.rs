@@ -9,9 +9,10 @@ use parking_lot::Mutex;
 
 use crate::explain::classify;
 use crate::rules::{PairFiles, Usage};
-use crate::{Renewed, Source, Validity, format_date};
+use crate::{Renewed, Source, Validity, Warning};
 
 pub(crate) const REQUESTS_MANUAL: &str = "reference/certificates.md#failed-handshakes";
+const FILES_MANUAL: &str = "reference/certificates.md#files";
 const EXPIRY_MANUAL: &str = "reference/certificates.md#expiry";
 const RENEWAL_MANUAL: &str = "reference/certificates.md#renewal";
 
@@ -148,7 +149,27 @@ impl Report {
             Usage::Requests { service, .. } => (Some(service), "server_tls.certificate"),
         };
         let pair = pair.get();
-        self.add_certificate(service, key, &pair.file, pair.summary.validity);
+        self.add_warnings(&pair.warnings);
+        let (validity, name) = pair.first_to_expire();
+        if let Some(state) = validity.describe_problem() {
+            let what = format!("The {name} from {} {state}.", pair.file.path.display());
+            let fix = match validity.not_before > SystemTime::now() {
+                true => "Check the clock of this host.",
+                false => "Renew it. lb uses the new file within 10 s.",
+            };
+            self.add_concern(Urgency::Soon, what, fix.to_owned(), EXPIRY_MANUAL);
+        }
+        self.add_certificate(service, key, &pair.file, validity);
+    }
+
+    pub(crate) fn add_warnings(&mut self, warnings: &[Warning]) {
+        for Warning { urgency, what, fix } in warnings {
+            let manual = match urgency {
+                Urgency::Note => FILES_MANUAL,
+                Urgency::Now | Urgency::Soon => EXPIRY_MANUAL,
+            };
+            self.add_concern(*urgency, format!("{what}:"), format!("{fix}."), manual);
+        }
     }
 
     pub(crate) fn add_certificate(
@@ -158,32 +179,10 @@ impl Report {
         file: &FileReference,
         validity: Validity,
     ) {
-        let (file, now) = (file.path.display().to_string(), SystemTime::now());
-        let (start, end) = (
-            format_date(validity.not_before),
-            format_date(validity.not_after),
-        );
-        let renew = "Renew it. lb uses the new file within 10 s.";
-        let warning = if validity.not_after < now {
-            Some((format!("expired on {end}"), renew))
-        } else if validity.expires_soon() {
-            Some((format!("expires on {end}"), renew))
-        } else {
-            (validity.not_before > now).then(|| {
-                (
-                    format!("is not valid before {start}"),
-                    "Check the clock of this host.",
-                )
-            })
-        };
-        if let Some((state, fix)) = warning {
-            let what = format!("The certificate from {file} {state}.");
-            self.add_concern(Urgency::Soon, what, fix.to_owned(), EXPIRY_MANUAL);
-        }
         self.status.certificates.push(OwnCertificate {
             service: service.cloned(),
             key: key.to_owned(),
-            file,
+            file: file.path.display().to_string(),
             expiry: validity.to_status(),
         });
     }

@@ -3,16 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use lb_config::{Config, FileReference, Service, ServiceName, Tls};
-use rustls::pki_types::CertificateDer;
+use rustls::SignatureScheme;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{RootCertStore, SignatureScheme};
 
 use crate::certificate::Summary;
-use crate::{FileError, KeyPair, Renewed, Source, Validity, Verifier, read_certificates};
+use crate::clients::ClientCaFile;
+use crate::{FileError, KeyPair, Renewed, Source, Verifier, Warning, read_certificates};
 
 const USE_LAYER_4: &str =
     "Users who log in with a certificate take the ports at layer 4, without mode = \"http\"";
@@ -63,13 +62,17 @@ impl PairFiles {
     }
 }
 
-/// Returns the certificates of all pools, because several pools can have the same servers.
-fn list_certificates_of_checks(config: &Config) -> Vec<FileReference> {
+fn list_tls_of_checks(config: &Config) -> impl Iterator<Item = &Tls> {
     let all = config.pools.values().flat_map(|pool| {
         let sessions = pool.sessions.iter().map(|sessions| &sessions.tls);
         sessions.chain([&pool.check.tls, &pool.check.agent.tls])
     });
-    let files = all.flatten().filter_map(|tls| tls.certificate.as_ref());
+    all.flatten()
+}
+
+/// Returns the certificates of all pools, because several pools can have the same servers.
+fn list_certificates_of_checks(config: &Config) -> Vec<FileReference> {
+    let files = list_tls_of_checks(config).filter_map(|tls| tls.certificate.as_ref());
     let files: BTreeMap<_, _> = files.map(|file| (&file.path, file)).collect();
     files.into_values().cloned().collect()
 }
@@ -166,8 +169,8 @@ impl Source for PairFiles {
 
     fn replaces(new: &KeyPair, old: &KeyPair) -> Result<bool, FileError> {
         match new.is_same(old) {
-            true => Ok(false),
-            false => new.check_dates().map(|()| true),
+            true => Ok(new.warnings != old.warnings),
+            false => new.check_renewal(old).map(|()| true),
         }
     }
 }
@@ -175,67 +178,6 @@ impl Source for PairFiles {
 impl ResolvesServerCert for Renewed<PairFiles> {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.get().certified())
-    }
-}
-
-/// `tls.client_ca_file` of a service.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct ClientCaFile {
-    pub(crate) service: ServiceName,
-    pub(crate) file: FileReference,
-}
-
-/// The CAs whose certificates clients need.
-pub(crate) struct ClientCas {
-    certificates: Vec<CertificateDer<'static>>,
-    periods: Vec<Validity>,
-    pub(crate) roots: Arc<RootCertStore>,
-}
-
-impl ClientCas {
-    /// Returns the period of the CA that expires next, or of the last one if all have expired.
-    pub(crate) fn next_expiry(&self) -> Option<Validity> {
-        let (periods, now) = (self.periods.iter().copied(), SystemTime::now());
-        let valid = periods.clone().filter(|it| it.not_after >= now);
-        (valid.min_by_key(|it| it.not_after)).or_else(|| periods.max_by_key(|it| it.not_after))
-    }
-}
-
-impl ClientCaFile {
-    pub(crate) fn of(service: &Service) -> Option<Self> {
-        Some(Self {
-            file: service.tls.as_ref()?.client_ca_file.clone()?,
-            service: service.name.without_address(),
-        })
-    }
-}
-
-impl Source for ClientCaFile {
-    type Value = ClientCas;
-
-    fn describe(&self) -> String {
-        format!("tls.client_ca_file of {}", self.service)
-    }
-
-    fn files(&self) -> Vec<&FileReference> {
-        vec![&self.file]
-    }
-
-    fn read(&self) -> Result<ClientCas, FileError> {
-        let (certificates, mut roots) = (read_certificates(&self.file)?, RootCertStore::empty());
-        if let (0, _) = roots.add_parsable_certificates(certificates.iter().cloned()) {
-            let why = "contains no usable certificate; copy that of the clients' CA into it";
-            return Err(FileError::in_file(&self.file, why));
-        }
-        Ok(ClientCas {
-            periods: certificates.iter().filter_map(Validity::of).collect(),
-            roots: Arc::new(roots),
-            certificates,
-        })
-    }
-
-    fn replaces(new: &ClientCas, old: &ClientCas) -> Result<bool, FileError> {
-        Ok(new.certificates != old.certificates)
     }
 }
 
@@ -271,7 +213,7 @@ impl Source for ServerCaFile {
     }
 
     fn replaces(new: &Verifier, old: &Verifier) -> Result<bool, FileError> {
-        Ok(new.fingerprint != old.fingerprint)
+        Ok(new.fingerprint != old.fingerprint || new.warnings() != old.warnings())
     }
 }
 
@@ -296,10 +238,34 @@ pub fn check_services(config: &Config) -> Vec<FileError> {
     errors
 }
 
-/// Returns a warning for each certificate of a port that works, but not with all usual clients.
+/// Returns the warnings about the dates and the unused parts of all files that can be read.
+fn list_file_warnings(config: &Config) -> Vec<Warning> {
+    let services = || config.configured_services();
+    let ports = services().filter_map(|it| it.tls.as_deref());
+    let web = config.web.certificate.iter();
+    let servers = services().filter_map(|it| Some(&it.server_tls.as_ref()?.tls));
+    let clients = Vec::from_iter(list_tls_of_checks(config).chain(servers));
+    let pairs = (ports.map(|it| (&it.certificate, it.key.as_ref())))
+        .chain(web.map(|it| (&it.chain, Some(&it.key))))
+        .chain(
+            clients
+                .iter()
+                .filter_map(|it| Some((it.certificate.as_ref()?, it.key.as_ref()))),
+        );
+    let pairs = pairs.filter_map(|(file, key)| KeyPair::read(file, key).ok());
+    let with_ca_file = clients.iter().filter(|it| it.ca_file.is_some());
+    let verifiers = with_ca_file.filter_map(|tls| Verifier::new(tls).ok());
+    let client_cas = services().filter_map(|it| ClientCaFile::of(it)?.read().ok());
+    (pairs.flat_map(|it| it.warnings))
+        .chain(verifiers.flat_map(|it| it.warnings()))
+        .chain(client_cas.flat_map(|it| it.warnings()))
+        .collect()
+}
+
+/// Returns a warning for each file that works, but not completely, or not with all usual clients.
 pub fn find_warnings(config: &Config) -> Vec<String> {
     let ports = config.configured_services().filter_map(PairFiles::of_port);
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(list_file_warnings(config).iter().map(Warning::to_string));
     for pair in ports.filter_map(|files| files.read().ok()) {
         let file = pair.file.path.display();
         if pair.summary.is_ca {

@@ -29,7 +29,7 @@ const PAUSE_TIME: Duration = Duration::from_secs(1);
 const WARNING_TIME: Duration = Duration::from_mins(10);
 
 /// Returns the name that the certificate of `server` must have, if `lb` connects to `address`. Returns
-/// `None` if `server_name` gives no valid name.
+/// `None` if `server_name` gives no valid name. With a URI in `server_name`, the result only serves for SNI.
 pub fn expected_name(
     tls: Option<&Tls>,
     server: &Server,
@@ -158,7 +158,8 @@ impl Servers {
             Some(it) if it.version == version && it.created.elapsed() < SESSION_LIFETIME => it,
             outdated => {
                 let pair = self.pair.as_ref().map(|pair| pair.get());
-                let mut config = client_config(self.verifier.get(), pair.as_deref())?;
+                let verifier = self.verifier.get().for_server(peer.server.as_str());
+                let mut config = client_config(Arc::new(verifier), pair.as_deref())?;
                 config.resumption = Resumption::in_memory_sessions(SESSIONS_MAX);
                 outdated.insert(Sessions {
                     config: Arc::new(config),
@@ -206,6 +207,7 @@ impl Servers {
 
     pub(crate) fn add_to(&self, service: &ServiceName, report: &mut Report) {
         report.add_problem(&self.verifier);
+        report.add_warnings(&self.verifier.get().warnings());
         if let Some(pair) = &self.pair {
             report.add_pair(pair);
         }

@@ -9,26 +9,58 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
+use lb_api::{HandshakeFailure, printable};
 use lb_config::Tls;
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use crate::certificate::{Summary, Validity};
-use crate::{FileError, crypto_provider, pem};
+use crate::chain::warn_about_dates;
+use crate::explain::Refusal;
+use crate::sections::Sections;
+use crate::signature::{verify_tls12, verify_tls13};
+use crate::{FileError, Warning, crypto_provider};
+
+/// A `ca_file` with more certificates is a copy of the public CAs, some of which have always expired.
+const OWN_CAS_MAX: usize = 50;
 
 /// Verifies the certificates of servers.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Verifier {
-    /// Verifies certificates that a CA issued. `None` if certificates are not verified at all.
-    ca_verifier: Option<Arc<WebPkiServerVerifier>>,
-    /// Certificates that are accepted without a CA.
-    trusted: Vec<CertificateDer<'static>>,
-    provider: Arc<CryptoProvider>,
+    /// `None` if certificates are not verified at all.
+    roots: Option<Arc<RootCertStore>>,
+    /// The contents of `ca_file`. Its certificates are also accepted without a CA.
+    trusted: Option<Arc<Sections>>,
+    /// The URI that a certificate needs in place of the name of the handshake.
+    uri: Option<String>,
     /// Differs if the trusted certificates differ.
     pub(crate) fingerprint: u64,
+}
+
+/// Returns one trust anchor for each certificate of a file, in the same order.
+pub(crate) fn create_roots(cas: &Sections) -> Result<RootCertStore, FileError> {
+    let mut roots = RootCertStore::empty();
+    for (certificate, summary) in cas.certificates.iter().zip(&cas.summaries) {
+        roots.add(certificate.clone()).map_err(|error| {
+            let name = &summary.subject_text;
+            let why = format!("has the certificate {name}, which lb cannot use ({error}); issue it again, or remove it");
+            FileError::in_file(&cas.file, &why)
+        })?;
+    }
+    Ok(roots)
+}
+
+fn load_roots_of_host() -> Result<RootCertStore, FileError> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let why = "this host has no trusted CAs: install ca-certificates, or set ca_file in tls";
+    match roots.is_empty() {
+        true => Err(FileError::unavailable(0, why.to_owned())),
+        false => Ok(roots),
+    }
 }
 
 impl Verifier {
@@ -37,40 +69,71 @@ impl Verifier {
     /// # Errors
     /// `ca_file` cannot be used, or the host has no trusted CAs.
     pub fn new(tls: &Tls) -> Result<Self, FileError> {
-        let provider = crypto_provider();
-        let (mut ca_verifier, mut trusted) = (None, Vec::new());
+        let file = tls.ca_file.as_ref().filter(|_| tls.verify);
+        let trusted = file.map(Sections::read).transpose()?;
+        let roots = match &trusted {
+            Some(cas) => Some(create_roots(cas)?),
+            None => tls.verify.then(load_roots_of_host).transpose()?,
+        };
         let mut fingerprint = DefaultHasher::new();
-        if tls.verify {
-            let roots = match &tls.ca_file {
-                Some(file) => {
-                    trusted = pem::read_certificates(file)?;
-                    trusted.clone()
-                }
-                None => rustls_native_certs::load_native_certs().certs,
-            };
-            roots
-                .iter()
-                .for_each(|root| root[..].hash(&mut fingerprint));
-            let mut store = RootCertStore::empty();
-            store.add_parsable_certificates(roots);
-            let provider = Arc::clone(&provider);
-            let verifier =
-                WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider).build();
-            ca_verifier = Some(verifier.map_err(|_| match &tls.ca_file {
-                Some(file) => FileError::in_file(file, "contains no usable certificate"),
-                None => {
-                    let why = "this host has no trusted CAs: install ca-certificates, or set \
-                               ca_file in tls";
-                    FileError::unavailable(0, why.to_owned())
-                }
-            })?);
+        match &trusted {
+            Some(cas) => cas.certificates.hash(&mut fingerprint),
+            None => roots.as_ref().map(|it| &it.roots).hash(&mut fingerprint),
         }
         Ok(Self {
-            ca_verifier,
-            trusted,
-            provider,
+            roots: roots.map(Arc::new),
+            trusted: trusted.map(Arc::new),
+            uri: tls.server_uri().map(str::to_owned),
             fingerprint: fingerprint.finish(),
         })
+    }
+
+    /// Returns the verifier for one server, whose name replaces `{name}` in a URI.
+    pub fn for_server(&self, server: &str) -> Self {
+        Self {
+            uri: self.uri.as_deref().map(|uri| Tls::insert_name(uri, server)),
+            ..self.clone()
+        }
+    }
+
+    fn warn_about_dates(&self) -> Vec<Warning> {
+        let own = self
+            .trusted
+            .iter()
+            .filter(|it| it.summaries.len() <= OWN_CAS_MAX);
+        let effect = "lb trusts a CA of servers at any date, but OpenSSL and Go do not";
+        own.flat_map(|it| warn_about_dates(&it.file, &it.summaries, effect))
+            .collect()
+    }
+
+    pub(crate) fn warnings(&self) -> Vec<Warning> {
+        let unused = self.trusted.iter().flat_map(|it| it.warn_about_unused());
+        unused.chain(self.warn_about_dates()).collect()
+    }
+
+    /// Returns a warning if a certificate in `ca_file` is not valid, or expires soon.
+    pub fn expiry_warning(&self) -> Option<String> {
+        Some(self.warn_about_dates().into_iter().next()?.what)
+    }
+
+    fn verify_name(
+        &self,
+        own: &CertificateDer<'_>,
+        parsed: &ParsedCertificate<'_>,
+        name: &ServerName<'_>,
+    ) -> Result<(), Error> {
+        let Some(uri) = &self.uri else {
+            return verify_server_name(parsed, name);
+        };
+        let uris = Summary::of(own).ok_or(CertificateError::BadEncoding)?.uris;
+        if uris.contains(uri) {
+            return Ok(());
+        }
+        let found = uris
+            .first()
+            .map_or_else(|| "no URI".to_owned(), |it| printable(it));
+        let why = format!("its certificate is for {found}, not for {uri}: correct `server_name`");
+        Err(Refusal::error(HandshakeFailure::WrongName, why))
     }
 
     /// Verifies the certificates that a server has sent in a finished handshake.
@@ -95,25 +158,34 @@ impl ServerCertVerifier for Verifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(ca_verifier) = &self.ca_verifier else {
+        let Some(roots) = &self.roots else {
             return Ok(ServerCertVerified::assertion());
         };
-        if self.trusted.contains(end_entity) {
+        if self
+            .trusted
+            .as_ref()
+            .is_some_and(|it| it.certificates.contains(end_entity))
+        {
             let validity = Validity::of(end_entity).ok_or(CertificateError::BadEncoding)?;
             return validity
                 .check(now)
                 .map(|()| ServerCertVerified::assertion());
         }
-        let verified = ca_verifier.verify_server_cert(
-            end_entity,
-            intermediates,
-            server_name,
-            ocsp_response,
-            now,
-        );
+        let verified = ParsedCertificate::try_from(end_entity).and_then(|parsed| {
+            let algorithms = crypto_provider().signature_verification_algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                roots,
+                intermediates,
+                now,
+                algorithms,
+            )?;
+            self.verify_name(end_entity, &parsed, server_name)?;
+            Ok(ServerCertVerified::assertion())
+        });
         verified.map_err(|error| match error {
             // For a self-signed certificate, the original error complains about the type of the
             // certificate. What the operator needs to know is that its issuer is not trusted.
@@ -133,8 +205,7 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, cert, dss, algorithms)
+        verify_tls12(message, cert, dss)
     }
 
     fn verify_tls13_signature(
@@ -143,12 +214,11 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, cert, dss, algorithms)
+        verify_tls13(message, cert, dss)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
+        crypto_provider()
             .signature_verification_algorithms
             .supported_schemes()
     }

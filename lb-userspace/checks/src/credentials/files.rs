@@ -111,7 +111,7 @@ impl Source for PoolFiles {
 
     fn replaces(new: &Credentials, old: &Credentials) -> Result<bool, FileError> {
         match (&new.certificate, &old.certificate) {
-            (Some(new), Some(old)) if !new.is_same(old) => new.check_dates().map(|()| true),
+            (Some(new), Some(old)) if !new.is_same(old) => new.check_renewal(old).map(|()| true),
             _ => Ok(true),
         }
     }

@@ -12,8 +12,8 @@ use lb_config::{
     parse_header_value,
 };
 use lb_tls::rustls::ClientConfig;
-use lb_tls::{FileError, KeyPair, Verifier, client_config, read_certificates, read_file};
-pub(crate) use lb_tls::{Validity, format_date};
+use lb_tls::{FileError, KeyPair, Verifier, client_config, read_file};
+pub(crate) use lb_tls::{Validity, format_time};
 pub use lb_tls::{crypto_provider, explain_tls_error, is_about_client_certificate};
 
 /// The settings from which [`Credentials`] are read.
@@ -46,9 +46,11 @@ impl CredentialSettings {
 pub struct Credentials {
     /// TLS settings. `None` for plain connections.
     pub tls: Option<Arc<ClientConfig>>,
-    /// If this is set, `tls` accepts any certificate, and the caller must verify it after the
+    /// Verifies the servers. `None` for plain connections.
+    pub verifier: Option<Verifier>,
+    /// If true, `tls` accepts any certificate, and the caller must verify it after the
     /// handshake. MySQL blocks an address after too many aborted handshakes.
-    pub late_verifier: Option<Verifier>,
+    pub verifies_late: bool,
     /// Additional headers of each request.
     pub headers: Vec<(HeaderName, HeaderValue)>,
     /// The password of the login.
@@ -90,7 +92,8 @@ impl Credentials {
         }
         let mut credentials = Self {
             tls: None,
-            late_verifier: None,
+            verifier: None,
+            verifies_late: settings.protocol == Some(Protocol::Mysql),
             headers,
             password,
             secrets,
@@ -98,13 +101,16 @@ impl Credentials {
         };
         if let Some(tls) = &settings.tls {
             credentials.certificate = KeyPair::of_client(tls)?;
-            let mut during_handshake = tls.clone();
-            if settings.protocol == Some(Protocol::Mysql) {
-                credentials.late_verifier = Some(Verifier::new(tls)?);
-                during_handshake.verify = false;
-            }
-            let verifier = Arc::new(Verifier::new(&during_handshake)?);
-            let config = client_config(verifier, credentials.certificate.as_ref());
+            let verifier = credentials.verifier.insert(Verifier::new(tls)?);
+            let during_handshake = match credentials.verifies_late {
+                true => Verifier::new(&Tls {
+                    verify: false,
+                    ..tls.clone()
+                })?,
+                false => verifier.clone(),
+            };
+            let config =
+                client_config(Arc::new(during_handshake), credentials.certificate.as_ref());
             credentials.tls = Some(Arc::new(
                 config.map_err(|error| FileError::new(0, error.to_string()))?,
             ));
@@ -128,7 +134,7 @@ pub fn check_files(config: &Config) -> Vec<(usize, String)> {
         let all_tls = sessions.clone().map(|sessions| &sessions.tls);
         for tls in all_tls.chain([&check.tls, &check.agent.tls]).flatten() {
             let ca_file = tls.ca_file.as_ref();
-            errors.extend(ca_file.and_then(|file| read_certificates(file).err()));
+            errors.extend(ca_file.and_then(|_| Verifier::new(tls).err()));
             let pair = KeyPair::of_client(tls).transpose();
             errors.extend(pair.and_then(|pair| pair.and_then(|pair| pair.check_dates()).err()));
         }

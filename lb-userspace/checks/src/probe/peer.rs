@@ -26,7 +26,7 @@ use super::recognition::Recognition;
 use super::service_port::ServicePort;
 use super::stream::Stream;
 use crate::credentials::{
-    CredentialFiles, CredentialSettings, Credentials, Validity, explain_tls_error, format_date,
+    CredentialFiles, CredentialSettings, Credentials, Validity, explain_tls_error, format_time,
     is_due_daily,
 };
 
@@ -281,9 +281,11 @@ impl Peer {
         match handshake.await {
             Ok(stream) => {
                 let connection = stream.get_ref().1;
-                let verified = match &credentials.late_verifier {
-                    Some(verifier) => verifier.verify_chain(connection.peer_certificates(), &name),
-                    None => Ok(()),
+                let verified = match &credentials.verifier {
+                    Some(verifier) if credentials.verifies_late => verifier
+                        .for_server(security.server.as_str())
+                        .verify_chain(connection.peer_certificates(), &name),
+                    _ => Ok(()),
                 };
                 match verified {
                     Ok(()) => security.record_verified(connection),
@@ -363,15 +365,18 @@ impl Peer {
         self.secrets.hide(text)
     }
 
-    /// Returns a warning if the server's certificate or the client's certificate expires soon.
+    /// Returns a warning if the server's certificate, its CA or the client's certificate expires soon.
     pub fn expiry_warning(&self) -> Option<String> {
         let security = self.security.as_ref()?;
         let server_warning = security.warn_about_expiry();
-        let client_warning = security
-            .files
-            .current()
-            .and_then(|credentials| credentials.expiry_warning());
-        let warnings: Vec<String> = server_warning.into_iter().chain(client_warning).collect();
+        let credentials = security.files.current();
+        let client_warning = credentials.as_ref().and_then(|it| it.expiry_warning());
+        let ca_warning = credentials.and_then(|it| it.verifier.as_ref()?.expiry_warning());
+        let warnings = Vec::from_iter(
+            [server_warning, client_warning, ca_warning]
+                .into_iter()
+                .flatten(),
+        );
         (!warnings.is_empty()).then(|| warnings.join("; "))
     }
 
@@ -417,7 +422,7 @@ impl PeerSecurity {
     fn warn_about_expiry(&self) -> Option<String> {
         let mut state = self.certificate.lock();
         let validity = state.validity.filter(|validity| validity.expires_soon())?;
-        let date = format_date(validity.not_after);
+        let date = format_time(validity.not_after);
         if is_due_daily(&mut state.last_warning) {
             let (pool, server) = (&self.files.pool, &self.server);
             warn!(%pool, %server, "the server's certificate expires on {date}: renew it, or its \
@@ -443,6 +448,12 @@ impl PeerSecurity {
         }
         let mut config = ClientConfig::clone(shared_config);
         config.resumption = Resumption::in_memory_sessions(MAX_SESSIONS);
+        if let Some(verifier) = &credentials.verifier
+            && !credentials.verifies_late
+        {
+            let own = verifier.for_server(self.server.as_str());
+            config.dangerous().set_certificate_verifier(Arc::new(own));
+        }
         let config = Arc::new(config);
         *sessions = Some(SessionCache {
             credentials: Arc::clone(credentials),

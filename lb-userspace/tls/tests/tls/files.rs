@@ -33,6 +33,7 @@ for key in P-256 P-384 P-521 secp256k1 rsa pkcs1 short sec1 ed25519; do sign $ke
 cat rsa.key rsa.chain >key-first
 sed 's/$/\r/' sec1.chain sec1.key >crlf
 printf %s "$(cat P-256.chain root.pem P-256.key)" >no-line-end
+for part in P-256.pem middle.pem P-256.key; do printf %s "$(cat $part)"; done >joined
 openssl pkcs12 -export -in rsa.chain -inkey rsa.key -passout pass: -out rsa.p12
 openssl pkcs12 -in rsa.p12 -passin pass: -nodes -out attributes
 mkdir live; ln -s ../P-256.chain live/fullchain.pem; ln -s ../P-256.key live/privkey.pem
@@ -48,10 +49,17 @@ ec self; openssl req -x509 -key self.key -subj /CN=localhost -addext $ca -addext
 "#;
 
 /// OpenSSL 3.2 and later do not write this version by default.
-const VERSION_1: &str = include_str!("version-1.pem");
+pub const VERSION_1: &str = include_str!("version-1.pem");
 
 /// Returns a site with the files of [`SCRIPT`], or `None` if the test is skipped.
 fn create_files() -> Option<Site> {
+    let site = run_script(SCRIPT)?;
+    site.write("v1", VERSION_1);
+    Some(site)
+}
+
+/// Returns a site in which a script with `openssl` has run, or `None` if the test is skipped.
+pub fn run_script(script: &str) -> Option<Site> {
     if Command::new("openssl").arg("version").output().is_err() {
         assert!(
             std::env::var_os("CI").is_none(),
@@ -62,7 +70,7 @@ fn create_files() -> Option<Site> {
     }
     let site = Site::new();
     let output = Command::new("sh")
-        .args(["-c", SCRIPT])
+        .args(["-c", script])
         .current_dir(&site.directory)
         .output()
         .unwrap();
@@ -71,7 +79,6 @@ fn create_files() -> Option<Site> {
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    site.write("v1", VERSION_1);
     Some(site)
 }
 
@@ -93,6 +100,7 @@ fn the_usual_files_are_served() {
         ("key-first", Some("key-first")),
         ("crlf", None),
         ("no-line-end", None),
+        ("joined", None),
         ("attributes", None),
     ] {
         site.set_port(certificate, key, None);
@@ -269,9 +277,11 @@ fn an_expired_certificate_fails_the_check_but_not_the_start() {
     site.set_port("port", None, None);
     assert_eq!(
         site.check(),
-        "D/port has a certificate that expired on 2020-02-03; renew it"
+        "D/port has a certificate that expired on 2020-02-03 00:00:00 UTC; renew it"
     );
-    assert!(concerns(&site.start()).contains("/port expired on 2020-02-03. Renew it."));
+    assert!(
+        concerns(&site.start()).contains("/port expired on 2020-02-03 00:00:00 UTC. Renew it.")
+    );
     site.issue_with("port", "localhost", |it| {
         it.not_before = date_time_ymd(3000, 2, 3)
     });

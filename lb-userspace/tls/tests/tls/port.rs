@@ -20,7 +20,7 @@ fn create_site(client_cas: Option<&str>) -> Site {
     site
 }
 
-fn is_resumed(client: &ClientConfig, port: &Port) -> bool {
+pub fn is_resumed(client: &ClientConfig, port: &Port) -> bool {
     let [_, server] = connect(client, port).unwrap();
     server.handshake_kind() == Some(HandshakeKind::Resumed)
 }

@@ -7,7 +7,7 @@ use lb_api::HandshakeFailure;
 use lb_config::{Alpn, Tls};
 use lb_tls::rustls::{Connection, Error, HandshakeKind};
 use lb_tls::{Failure, Port, Servers};
-use rcgen::DnType;
+use rcgen::{DnType, SanType};
 
 use crate::site::{Failed, Site, concerns, port, servers, shake_hands, wait_for};
 
@@ -134,4 +134,38 @@ fn only_new_files_that_obey_the_rules_change_the_version() {
     site.write("servers", &Site::new().read("ca"));
     wait_for("the new CA", || servers.version() != second);
     assert!(connect(&servers, 11, &server).is_err());
+}
+
+#[test]
+fn a_server_can_be_verified_by_a_uri() {
+    let (mut site, other) = (Site::new(), Site::new());
+    let with_uri = |it: &mut rcgen::CertificateParams| {
+        it.subject_alt_names = vec![SanType::URI("spiffe://test/n1".try_into().unwrap())];
+    };
+    site.issue_with("own", "unused", with_uri);
+    other.issue_with("own", "unused", with_uri);
+    site.write("foreign", &other.read("own"));
+    let [own, foreign] = ["own", "foreign"].map(|name| {
+        site.set_port(name, None, None);
+        port(&site.start())
+    });
+    let by_address = start_server(&mut site, "10.0.0.11", None);
+    let server_name = Some("spiffe://test/{name}".to_owned());
+    site.set_servers(
+        Tls {
+            server_name,
+            ..site.tls(None)
+        },
+        false,
+    );
+    let services = site.start();
+    let servers = servers(&services);
+    assert!(connect(&servers, 11, &foreign).is_err());
+    assert!(connect(&servers, 11, &by_address).is_err());
+    assert!(connect(&servers, 11, &own).is_ok());
+    let Err(Failed::Client(error)) = connect(&servers, 12, &own) else {
+        panic!("the URI of another server is accepted");
+    };
+    servers.count_failure(address(12), Failure::Tls(&error));
+    assert!(concerns(&services).contains("is for spiffe://test/n1, not for spiffe://test/n2"));
 }

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use lb_config::Config;
 
 use super::*;
-use crate::credentials::{check_files, format_date};
+use crate::credentials::{check_files, format_time};
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -79,7 +79,7 @@ fn unusable_tls_files_are_configuration_errors() {
         ),
         (
             r#"tls = { key = "D/ended.key", certificate = "D/ended.pem" }"#,
-            "D/ended.pem has a certificate that expired on 2020-02-03; renew it",
+            "D/ended.pem has a certificate that expired on 2020-02-03 00:00:00 UTC; renew it",
         ),
         (
             r#"headers = { A = { file = "D/empty" } }"#,
@@ -129,18 +129,15 @@ async fn a_passed_check_warns_about_an_expiring_certificate() {
         // A certificate that is renewed every day.
         (DAY / 2, DAY / 2, false),
     ] {
-        let server = start_tls_server(
-            &authority.issue_with(&host_names, valid_for(age, remaining)),
-            None,
-            OK_RESPONSE,
-        )
-        .await;
+        let end = SystemTime::now() + remaining;
+        let identity = authority.issue_with(&host_names, |parameters| {
+            valid_for(age, remaining)(parameters);
+            parameters.not_after = end.into();
+        });
+        let server = start_tls_server(&identity, None, OK_RESPONSE).await;
         let report = check(&tls_pool(server.address, tls.clone())).await;
         let warning = match expires_soon {
-            true => format!(
-                "; its certificate expires on {}",
-                format_date(SystemTime::now() + remaining)
-            ),
+            true => format!("; its certificate expires on {}", format_time(end)),
             false => String::new(),
         };
         assert_eq!(report.detail, format!("200 OK at /readyz{warning}"));

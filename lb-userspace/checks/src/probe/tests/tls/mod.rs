@@ -82,6 +82,18 @@ async fn server_certificates_are_verified() {
             "",
         ),
         (
+            authority.issue_with(&host_names, |it| {
+                it.subject_alt_names =
+                    vec![rcgen::SanType::URI("spiffe://test/n1".try_into().unwrap())];
+            }),
+            Tls {
+                server_name: Some("spiffe://test/{name}".into()),
+                ..trusted()
+            },
+            good,
+            "",
+        ),
+        (
             authority.issue_with(&host_names, expired),
             trusted(),
             bad,
