@@ -40,12 +40,19 @@ pub(super) fn check(config: &Config, access: &AccessOptions) -> Result<(), Strin
     }
 }
 
-/// Returns a paragraph for each file that works, but not with all clients, and one with what
-/// `lb.service` needs to read the files.
+/// Returns a paragraph for each file that works, but not with all clients, one with what
+/// `lb.service` needs to read the files, and one about revoked clients.
 pub(super) fn advise(config: &Config, access: &AccessOptions) -> Vec<String> {
     let files = Vec::from_iter(access.http_files().into_iter().map(|(_, file)| file));
     let unreadable = unit_access::unreadable(&files);
     let unreadable = (!unreadable.is_empty()).then(|| unreadable.join(".\n"));
     let texts = lb_tls::find_warnings(config).into_iter().chain(unreadable);
-    texts.map(|text| format!("\n{text}.")).collect()
+    let revoked = access.http_server_certificate.as_ref().map(|_| {
+        "At the port of --http, the servers only see the certificate of lb, so their own list of revoked \
+         certificates no longer applies.\nIf they have such a list, append it to the file of --http-client-ca".to_owned()
+    });
+    texts
+        .chain(revoked)
+        .map(|text| format!("\n{text}."))
+        .collect()
 }

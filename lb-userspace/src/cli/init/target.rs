@@ -39,7 +39,8 @@ pub(in crate::cli) struct AccessOptions {
     #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires = "http_certificate")]
     pub http_key: Option<PathBuf>,
     /// The CA certificates of the clients: the port of --http only admits clients with a certificate
-    /// of these CAs. It is then the only port, unless the servers demand a certificate themselves
+    /// of these CAs that no revocation list in this file names. It is then the only port, unless the
+    /// servers demand a certificate themselves
     #[arg(long, value_name = "FILE", value_parser = absolute_path(), requires = "http_certificate")]
     pub http_client_ca: Option<PathBuf>,
     /// The file with the certificate and key that lb shows to the servers for the clients of --http.

@@ -211,6 +211,10 @@ fn servers_that_verify_clients_need_a_certificate_that_is_not_that_of_the_checks
     assert!(!file.contains("verify = true"), "{file}");
     assert!(http.tls.as_ref().unwrap().client_ca_file.is_some());
     assert!(report.contains("--cert CLIENT.pem"), "{report}");
+    assert!(
+        report.contains("revoked certificates no longer applies"),
+        "{report}"
+    );
 
     site.agent.arguments.extend(CHECKS.map(str::to_owned));
     site.agent.spawn();
