@@ -46,7 +46,10 @@ pub(crate) fn create_roots(cas: &Sections) -> Result<RootCertStore, FileError> {
     for (certificate, summary) in cas.certificates.iter().zip(&cas.summaries) {
         roots.add(certificate.clone()).map_err(|error| {
             let name = &summary.subject_text;
-            let why = format!("has the certificate {name}, which lb cannot use ({error}); issue it again, or remove it");
+            let why = format!(
+                "has the certificate {name}, which lb cannot use ({error}); issue it again, or \
+                 remove it"
+            );
             FileError::in_file(&cas.file, &why)
         })?;
     }
