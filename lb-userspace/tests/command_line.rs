@@ -120,7 +120,7 @@ fn check_looks_up_the_names_that_decide_the_default_of_allow() {
         assert!(output.status.success(), "{output:?}");
         let warnings = text(&output.stderr);
         assert_eq!(
-            warnings.contains("counted as private"),
+            warnings.contains("known to be public"),
             has_warning,
             "{warnings}"
         );
