@@ -18,6 +18,10 @@ const FRESH_PORT: u16 = 8080;
 /// The same service without the key.
 const PLAIN_PORT: u16 = 8081;
 
+/// On a busy machine, unoptimized nodes that keep writing snapshots of a growing store are more than the
+/// default of 20 ms behind. The leader would then rightly get all reads.
+const CATCH_UP_TIME: &str = "500ms";
+
 fn lb_toml() -> String {
     let servers = [1, 2, 3].map(|id| address::node(id).to_string());
     let keys = r#"pool = "kv", mode = "http", route = "leader", reads = "replicas-first""#;
@@ -27,7 +31,7 @@ fn lb_toml() -> String {
 system = "raft-node"
 server = {servers:?}
 [service]
-fresh = {{ listen = "*:{FRESH_PORT}", {keys}, fresh_reads = true }}
+fresh = {{ listen = "*:{FRESH_PORT}", {keys}, fresh_reads = true, catch_up_time = "{CATCH_UP_TIME}" }}
 plain = {{ listen = "*:{PLAIN_PORT}", {keys} }}
 "#
     )
