@@ -36,6 +36,8 @@ pub(super) struct Channel {
     state: Cell<State>,
     /// True if it has got a stream since this was cleared.
     was_used: Cell<bool>,
+    /// True if it outlasts its client.
+    lingers: Cell<bool>,
     task: OnceCell<Waker>,
 }
 
@@ -81,6 +83,7 @@ impl Channel {
             sender: RefCell::new(sender),
             state: Cell::new(State::Open),
             was_used: Cell::new(true),
+            lingers: Cell::new(false),
             task: OnceCell::new(),
         });
         spawn_local(Rc::clone(&channel).run(Box::new(connection), windows, window));
@@ -125,6 +128,13 @@ impl Channel {
     /// Keeps further streams from it, because its server is gone.
     pub(super) fn abandon(&self) {
         self.state.set(State::Abandoned);
+    }
+
+    /// Keeps it open for [`IDLE_TIME`], even if its client leaves. A server that has answered early is still
+    /// reading, and Node.js drops the rest of the body if the connection ends.
+    pub(super) fn linger(&self) {
+        self.lingers.set(true);
+        self.was_used.set(true);
     }
 
     fn close(&self) {
@@ -215,6 +225,7 @@ impl Drop for Channels {
             .get_mut()
             .iter()
             .filter_map(Weak::upgrade)
+            .filter(|it| !it.lingers.get())
             .for_each(|it| it.close());
     }
 }

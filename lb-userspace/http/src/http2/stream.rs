@@ -219,7 +219,7 @@ impl Stream<'_> {
         // A server can send the head long before the result.
         let mut awaits_message = self.is_call;
         let mut awaits_status = self.is_call && status == StatusCode::OK;
-        let mut stall = Stall::default();
+        let (mut stall, mut is_early) = (Stall::default(), false);
         let passed = poll_fn(|context| {
             // Each direction goes on while the other one is stalled, or has ended.
             let upload = call.with_upload(|upload| {
@@ -241,10 +241,11 @@ impl Stream<'_> {
                     }
                 })?;
             }
-            if download.as_ref().is_none_or(Pipe::has_ended)
-                && call.with_upload(|it| it.poll_end(context, &mut stall)) != Some(Poll::Pending)
-            {
-                return Poll::Ready(Ok(()));
+            if download.as_ref().is_none_or(Pipe::has_ended) {
+                match call.with_upload(|it| it.poll_end(context, &mut stall)) {
+                    Some(Poll::Pending) => is_early = true,
+                    _ => return Poll::Ready(Ok(())),
+                }
             }
             let (unsent, progress) = download
                 .as_ref()
@@ -263,6 +264,9 @@ impl Stream<'_> {
             (passed.await, download.as_mut().filter(|it| !it.has_ended()))
         {
             self.cut(request, pipe, reset);
+        }
+        if is_early {
+            channel.linger();
         }
         Ok(download)
     }

@@ -23,10 +23,8 @@ fn a_body_follows_a_success_and_the_connection_goes_on() {
         expect_text(&server, head);
         send(&server, ACCEPTED);
         expect_text(&client, ACCEPTED);
-        send(&client, body);
-        expect_text(&server, body);
-        send(&client, GET);
-        expect_text(&server, GET);
+        send(&client, &format!("{body}{GET}"));
+        expect_text(&server, &format!("{body}{GET}"));
     }
 }
 

@@ -17,8 +17,15 @@ fn a_body_follows_a_success_beyond_the_window_of_the_server() {
         nodes.server_of(&client, WRITE).await;
         call.respond.send_response(Response::new(()), true).unwrap();
         assert_eq!(response.await.unwrap().status(), 200);
+        let start = Instant::now();
         let received = read_body(call.request.body_mut()).await.unwrap();
         assert_eq!(received.len(), sent.len());
+        client.connection.abort();
+        // A slower server would still be reading.
+        while !nodes.connections[call.connection].is_finished() {
+            sleep(Duration::from_millis(10)).await;
+        }
+        assert!(start.elapsed() > Duration::from_secs(2));
     });
 }
 
